@@ -16,6 +16,7 @@ from typing import Any
 import shardraft
 from shardraft_router import command
 from shardraft_router.core.machines.definition import Definition
+from shardraft_router.core.machines.trials import TRIALS_MAX
 
 ROUNDS = 3
 
@@ -65,6 +66,8 @@ def main(records: int) -> None:
         shardraft.open_local(directory, timeout_seconds=60) as store,
         store.machine("office", Office) as office,
     ):
+        for _ in range(TRIALS_MAX):  # A trial of the large call would raise the peak memory before the snapshot.
+            office.do(Office.fill, 0)
         office.do(Office.fill, records)
         before = peak_mebibytes()
         office.snapshot()

@@ -1,11 +1,12 @@
 """A stored machine of each format opens with its state, call ids and checksums."""
 
 import json
+import secrets
 from pathlib import Path
 
 import pytest
 
-from shardraft_router import Outdated
+from shardraft_router import Outdated, command
 from shardraft_router.core.machines.format import FORMAT
 from tests.machines.simulated import EVERY_TYPE, Copy, Table
 from tests.machines.test_releases import Pausing, Urgent
@@ -46,3 +47,12 @@ def test_a_log_with_stamps_and_recorded_failures_opens():
     assert {stamp.partition("-")[2] for stamp in copy.local.state.stamps} == {"", "lossy", "refused"}
     assert copy.do(Table.set, 0, 0) == 3
     assert copy.local.state.manifest.position
+
+
+def test_a_machine_with_an_initial_state_opens_with_it_and_has_its_calls_tried():
+    cls = type("Drawing", (Table,), {"draw": command(lambda self: secrets.token_hex())})
+    copy = Copy(cluster_with("machine-1-initial.jsonl"), cls)
+    assert copy.state().rows == {"in __init__": EVERY_TYPE, "in the log": 1}
+    with pytest.raises(TypeError, match="not deterministic"):
+        copy.do(cls.draw)
+    copy.write_until_snapshot()

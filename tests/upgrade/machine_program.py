@@ -68,6 +68,20 @@ class Third(Second):
         self.notes = data.get("notes", {})
 
 
+class Drawing(First):
+    """Starts with another state in each process, and has a command that is not deterministic."""
+
+    def __init__(self):
+        self.orders = deque([os.urandom(8).hex()])
+
+    @command
+    def draw(self):
+        return os.urandom(8).hex()
+
+    def restore(self, data):
+        self.orders = deque(data["orders"])
+
+
 def main(target, cls):
     def place_until_snapshot(name):
         """Place orders until the stored snapshot changes, and return them."""
