@@ -31,6 +31,8 @@ RESOURCES = {
     "registration": lambda router: router.register("struck", b"", ttl_seconds=LONG),
     "watch": lambda router: router.watch(key="struck"),
     "replica": lambda router: router.open_replica("{struck}/"),
+    "machine": lambda router: router.machine("struck", Counter),
+    "bucket watch": lambda router: router.bucket("{struck}/").watch(),
     "bucket replica": lambda router: router.bucket("{struck}/").open_replica(),
 }
 

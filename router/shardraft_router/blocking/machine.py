@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, Concatenate, Self, overload
 
 import shardraft_router as original
+from shardraft_router.blocking.resources import Entry, Resource
 from shardraft_router.blocking.wrappers import Arguments, Result, Twin, blocking, enter_or_undo, evaluated
 from shardraft_router.core.arguments import Duration
 from shardraft_router.machine import CommandArguments, State
@@ -15,7 +16,7 @@ from shardraft_router.values import LINEARIZABLE
 
 
 @blocking_only
-class BlockingMachine(Twin[original.Machine[State]]):
+class BlockingMachine(Resource, Twin[original.Machine[State]]):
     """``with router.machine("stock", Stock) as stock``, for any thread. See ``shardraft_router.Machine``.
 
     Commands and queries run inside the driver: one at a time, and never interrupted by a signal handler.
@@ -116,8 +117,12 @@ class BlockingMachine(Twin[original.Machine[State]]):
         enter_or_undo(driver, machine.open, self.close)
         return self
 
-    def __enter__(self) -> Self:
-        return self.open()
+    def _entry(self) -> Entry:
+        driver, machine = self._find()
+        return driver, machine.open
 
-    def __exit__(self, *_: object) -> None:
+    def _exit(self, *_: object) -> None:
         self.close()
+
+    def _close_soon(self) -> None:
+        self._find()[1]._close_soon()

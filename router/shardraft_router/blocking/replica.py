@@ -1,14 +1,13 @@
-"""``Replica`` and ``BucketReplica`` for blocking code."""
+"""``Replica`` for blocking code."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Generic, NoReturn, Self, overload
+from typing import TYPE_CHECKING, NoReturn, Self, overload
 
 from shardraft_router import replica
-from shardraft_router.blocking.resources import Entry, Resource, ResourceView
+from shardraft_router.blocking.resources import Entry, Resource
 from shardraft_router.blocking.wrappers import enter_or_undo
-from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
 from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.readings import direct_reading, direct_value
@@ -185,105 +184,3 @@ class Replica(Resource):
         """Wait until the keys in memory change. See ``shardraft_router.Replica.wait_for_change``."""
         refuse_await("wait_for_change")
         return self._driver().run(self._inner.wait_for_change, since, timeout_seconds=timeout_seconds)
-
-
-@blocking_only
-class BucketReplica(ResourceView, Generic[Value]):
-    """A ``Replica`` with a bucket's keys and values. Each read decodes its values, so callers may modify them."""
-
-    _raw: Replica
-
-    def __init__(self, raw: Replica, encoding: BucketEncoding[Value]) -> None:
-        self._raw = raw
-        self._encoding = encoding
-
-    def __repr__(self) -> str:
-        return repr(self._raw)
-
-    def open(self) -> Self:
-        """Load the keys and return this replica. ``with`` calls this, and ``close`` at its end."""
-        refuse_await("open")
-        self._raw.open()
-        return self
-
-    def close(self) -> None:
-        """Stop following the keys and free the memory. It may be called more than once."""
-        self._raw.close()
-
-    @property
-    def age_seconds(self) -> float | None:
-        """See ``Replica.age_seconds``."""
-        return self._raw.age_seconds
-
-    @property
-    def size_bytes(self) -> int:
-        """See ``Replica.size_bytes``."""
-        return self._raw.size_bytes
-
-    @property
-    def version(self) -> int:
-        """See ``Replica.version``."""
-        return self._raw.version
-
-    def wait_for_change(self, since: int | None = None, *, timeout_seconds: Duration | None = None) -> bool:
-        """See ``Replica.wait_for_change``."""
-        refuse_await("wait_for_change")
-        return self._raw.wait_for_change(since, timeout_seconds=timeout_seconds)
-
-    @overload
-    def get(
-        self, key: str, policy: ReadPolicy | None = ..., *, default: None = ..., timeout_seconds: Duration | None = ...
-    ) -> Value | None: ...
-
-    @overload
-    def get(
-        self, key: str, policy: ReadPolicy | None = ..., *, default: Default, timeout_seconds: Duration | None = ...
-    ) -> Value | Default: ...
-
-    def get(
-        self,
-        key: str,
-        policy: ReadPolicy | None = None,
-        *,
-        default: object = None,
-        timeout_seconds: Duration | None = None,
-    ) -> object:
-        """The value of ``key``, or ``default`` if it is absent. ``policy`` defaults to that of the replica."""
-        raw_key = self._encoding.raw_key(key)
-        raw = self._raw.get(raw_key, policy, timeout_seconds=timeout_seconds)
-        return default if raw is None else self._encoding.decode(raw_key, raw)
-
-    def read(
-        self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
-    ) -> BucketReading[Value]:
-        """The value of ``key`` with its revision."""
-        raw_key = self._encoding.raw_key(key)
-        raw = self._raw.read(raw_key, policy, timeout_seconds=timeout_seconds)
-        return self._encoding.reading(raw_key, raw)
-
-    def get_many(
-        self, keys: Iterable[str], policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
-    ) -> dict[str, Value]:
-        """The values of those ``keys`` that exist."""
-        found = self._raw.get_many(self._encoding.raw_keys(keys), policy, timeout_seconds=timeout_seconds)
-        return self._encoding.decode_many(found)
-
-    def get_all(self, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None) -> dict[str, Value]:
-        """All keys of the replica with their values, in no particular order."""
-        return self._encoding.decode_many(self._raw.get_all(policy, timeout_seconds=timeout_seconds))
-
-    def scan(
-        self,
-        *,
-        prefix: str = "",
-        start: str | None = None,
-        end: str | None = None,
-        limit: int | None = None,
-        reverse: bool = False,
-        policy: ReadPolicy | None = None,
-        timeout_seconds: Duration | None = None,
-    ) -> list[tuple[str, Value]]:
-        """Return ``(key, value)`` pairs in order. ``prefix`` defaults to that of the replica. See ``Replica.scan``."""
-        keys = self._encoding.replica_selection(prefix, start, end)
-        found = self._raw.scan(**keys, limit=limit, reverse=reverse, policy=policy, timeout_seconds=timeout_seconds)
-        return list(map(self._encoding.pair, found))
