@@ -11,11 +11,11 @@ from typing import Any
 import click
 
 from shardraft.access.grants import Grant
+from shardraft.cli.certificates import keep_former_option
 from shardraft.cli.common.output import json_of, print_done
 from shardraft.cli.common.parameters import Decorated, json_flag
 from shardraft.cli.common.paths import UserPath
 from shardraft.cli.common.selecting import confirm_prefix_option, single_option
-from shardraft.cli.common.voters import voters_option
 from shardraft.cli.deploy_install import install_command
 from shardraft.cli.deploy_procedures import adopt_command, client_value, move_command
 from shardraft.cli.deploy_rollout import rollout_command
@@ -203,7 +203,13 @@ deploy_command.add_command(move_command)
     metavar="N",
     help="The initial number of shards.  [default: one for each host process, and at least 8]",
 )
-@voters_option
+@click.option(
+    "--voters",
+    type=click.Choice([str(count) for count in FOUNDING_VOTERS]),
+    callback=lambda context, option, text: text and int(text),
+    help="The voters per shard. Three survive the loss of one machine. Five need five hosts, and survive the loss of "
+    "two.  [default: 3; required with five or more hosts]",
+)
 @single_option(
     "--http-port",
     remedy="all gateways use the same port",
@@ -216,7 +222,7 @@ deploy_command.add_command(move_command)
 def init_command(
     directory: Path,
     shards: int | None,
-    voters: int,
+    voters: int | None,
     http_port: int | None,
     name: str | None,
     as_json: bool,
@@ -282,6 +288,7 @@ def init_command(
     help="With --forget, do not ask the cluster whether a host has left it. "
     "With --rotate-ca, do not ask the machines whether they have the previous step.",
 )
+@keep_former_option
 @json_flag("Print the changed machines and clients as JSON.")
 def update_command(
     directory: Path,
@@ -289,6 +296,7 @@ def update_command(
     forget: list[str],
     rotate_ca: str | None,
     force: bool,
+    keep_former: bool,
     as_json: bool,
     **changes: Any,
 ) -> None:
@@ -324,6 +332,7 @@ def update_command(
         forget=forget,
         rotate_ca=rotate_ca or "",
         force=force,
+        keep_former=keep_former,
     )
     _report(directory, outcome, _update_lines, as_json=as_json)
 
@@ -391,8 +400,6 @@ def _init_lines(directory: Path, outcome: Outcome) -> Iterator[str]:
     yield f"Wrote the cluster {description.name}, with {description.shards} shards, to {directory}."
     if losses := description.machine_losses_survived():
         yield f"Each shard has {description.voters} voters, and the cluster can lose {counted(losses, 'machine')}."
-    if description.voters < max(FOUNDING_VOTERS) <= len(description.hosts):
-        yield "To survive the loss of two, run init with --voters 5 and a new directory, before any install."
     yield f"Keep {directory / AUTHORITY} secret and off the machines, and back up {directory} with its keys."
     yield from _directory_lines(directory, outcome, is_founding=True)
     yield "\nCheck the cluster:"

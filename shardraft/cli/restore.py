@@ -35,6 +35,7 @@ from shardraft.storage.ownership import ROOT, inherit_owner, nearest_existing
 from shardraft.storage.restore import Restore, check_vacant, discard, finish
 from shardraft.storage.restore_placement import crowded_shards
 from shardraft.storage.siblings import process_endpoints, process_ids, sibling_directories, sibling_directory
+from shardraft.storage.used_tickets import check_ticket_unused
 from shardraft.types import NO_HOST, Endpoint, HostId
 
 _LOCAL_HOST: Final = 1
@@ -93,6 +94,9 @@ def restore_command(
     shardraft restore monday.backup --id 1 --data-dir /var/lib/shardraft/1
     shardraft restore monday.backup --id 2 --data-dir /var/lib/shardraft/2 --ticket TICKET
 
+    A host that has started from a ticket is not restored from it again, if a file used-ticket-* beside DIR, or its
+    former directory there, shows that start.
+
     For open_local("shop"):
 
     \b
@@ -140,6 +144,8 @@ def restore_command(
         else Restore.from_ticket(backup, addresses, ticket, now_us)
     )
     directories = _directories(data_dir, restore, host, processes)
+    if host is not None and ticket is not None:
+        check_ticket_unused(data_dir, restore.cluster_id, host)
     if host is not None and (processes > 1 or not peers):
         _check_count(restore, host, processes)
     _fill(restore, directories, limits, partial(inherit_owner, existing, data_dir.resolve()))

@@ -23,6 +23,7 @@ from shardraft.deploy.description import (
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import VOTERS
 from shardraft.reporting import counted
+from shardraft.shards.founding import FOUNDING_VOTERS
 from shardraft.shards.parts import ID_STEP
 
 _FIRST_IDS: Final = {"host": 1, "learner": 101}
@@ -58,7 +59,7 @@ class Changes:
 
 
 def new_description(
-    name: str, changes: Changes, shards: int | None, http_port: int | None, voters: int = VOTERS_DEFAULT
+    name: str, changes: Changes, shards: int | None, http_port: int | None, voters: int | None = None
 ) -> Description:
     """Describe a new cluster. Raises ``InvalidArgument``."""
     if not changes.hosts:
@@ -73,12 +74,17 @@ def new_description(
         name=name,
         id=secrets.token_hex(8),
         shards=shards,
-        voters=voters,
+        voters=VOTERS_DEFAULT if voters is None else voters,
         peers=tuple(host.peer for host in hosts[:founders]),
         http_port=HTTP_PORT_DEFAULT if http_port is None else http_port,
         machines=tuple(hosts),
         clients=(Client(OPERATOR, "admin"),),
     )
+    if voters is None and len(changes.hosts) >= max(FOUNDING_VOTERS):
+        raise InvalidArgument(
+            f"with {len(changes.hosts)} host machines, choose the number of voters per shard: --voters 5 survives the "
+            "loss of two machines. --voters 3 survives the loss of only one, but stores and writes fewer copies"
+        )
     return with_changes(description, attrs.evolve(changes, hosts=()))
 
 

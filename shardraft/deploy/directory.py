@@ -25,7 +25,6 @@ from shardraft.deploy.changes import (
 from shardraft.deploy.description import (
     AUTHORITY,
     DESCRIPTION,
-    VOTERS_DEFAULT,
     Client,
     Description,
     Machine,
@@ -44,7 +43,7 @@ from shardraft.deploy.writing.rebuilding import (
     rebuilding_warnings,
     restore_files,
 )
-from shardraft.deploy.writing.rendering import client_holder, holder_names, machine_holders, manifest_of
+from shardraft.deploy.writing.rendering import client_holder, holder_grants, holder_names, machine_holders, manifest_of
 from shardraft.deploy.writing.rotation import START, STEPS, SWITCH, Rotation
 from shardraft.deploy.writing.writer import Writer, check_no_adopted_tokens, delete_directory
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable
@@ -86,10 +85,11 @@ def init_deployment(
     name: str | None = None,
     shards: int | None = None,
     http_port: int | None = None,
-    voters: int = VOTERS_DEFAULT,
+    voters: int | None = None,
 ) -> Outcome:
     """Describe a new cluster in ``directory``, and write all its files. The default ``name`` is the directory's.
 
+    Five or more hosts need ``voters``; fewer get three.
     Raises ``InvalidArgument`` for a layout that cannot work, and ``Conflict`` unless the directory is new or empty.
     In both cases nothing is written.
     """
@@ -144,6 +144,7 @@ def update_deployment(
     forget: Sequence[str] = (),
     rotate_ca: str = "",
     force: bool = False,
+    keep_former: bool = False,
     timeout_seconds: float = 10,
 ) -> Outcome:
     """Apply ``changes``, renew the certificates that expire soon, and bring all directories up to date.
@@ -151,6 +152,7 @@ def update_deployment(
     ``renew`` and ``forget`` name machines by address, and clients. Forgetting revokes their certificates and deletes
     their directories. A host must have left the cluster, which is asked unless ``force`` is set.
     ``rotate_ca`` is "start", "switch" or "finish". Unless ``force`` is set, all machines must have the step before.
+    Unless ``keep_former`` is set, a certificate loses a right only after it has been revoked.
 
     Raises ``InvalidArgument`` for invalid changes, ``Conflict`` for a host that is still a member or a step out of
     order, and ``Unavailable`` if the cluster does not answer. In these cases nothing is written.
@@ -167,6 +169,10 @@ def update_deployment(
         after = with_gateway_limits(after, before)
         _check_added_clients(changes, before.clients)
         _check_edited_grants(authority, kept, changes.confirmed_prefixes)
+        if not keep_former:
+            forgotten = holder_names(before) - holder_names(kept)  # These are revoked below.
+            wanted = {name: grants for name, grants in holder_grants(after).items() if name not in forgotten}
+            authority.check_reissues(wanted)
         renewing = _directories_of(after) if renew_all else {find_directory(after, name) for name in renew}
         removed = [host for host in before.hosts if host.id in kept.retired_ids]
         if removed and not force:

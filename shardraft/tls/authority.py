@@ -6,7 +6,8 @@ import fcntl
 import os
 import re
 import secrets
-from collections.abc import Iterable, Sequence
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -19,7 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from shardraft.access.grants import Grant
+from shardraft.access.grants import Grant, abbreviated
 from shardraft.access.roles import CLUSTER_NAME, Principal
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.platform.durable import replacing, sync
@@ -122,6 +123,37 @@ class Authority:
         for file_name, certificate in certificates.items():
             _write(folder / file_name, certificate.public_bytes(_PEM), 0o644)
         return folder
+
+    def check_reissues(self, wanted: Mapping[str, Sequence[Grant]], override: str = "add --keep-former") -> None:
+        """Raise ``InvalidArgument`` if a valid certificate has a right that the grants ``wanted`` for its name lack.
+
+        A reissue replaces only the files, so each copy of the former certificate would keep that right.
+        """
+        losses = {}
+        for name, grants in wanted.items():
+            dropped = [old for old in self._valid_grants(name) if not any(new.includes(old) for new in grants)]
+            if dropped:
+                losses[name] = f"{name} would lose {abbreviated([each.printable() for each in dropped], ', ')}"
+        if losses:
+            revoke = shlex.join(["shardraft", "certificates", "revoke", *losses, "--dir", str(self.folder)])
+            raise InvalidArgument(
+                f"{'; '.join(losses.values())}, but every copy of a former certificate keeps its rights. "
+                f"To withdraw them, first run {revoke}. To leave them valid, {override}"
+            )
+
+    def _valid_grants(self, name: str) -> tuple[Grant, ...]:
+        """Return the grants of the certificate in the subdirectory ``name``, unless the cluster would refuse it."""
+        try:
+            certificate = x509.load_pem_x509_certificate((self.folder / name / CERTIFICATE).read_bytes())
+            names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            grants = Principal.named(names.get_values_for_type(x509.UniformResourceIdentifier)).grants
+        except (OSError, ValueError, InvalidArgument, x509.ExtensionNotFound):
+            return ()  # A reissue is the remedy for a missing or damaged file.
+        # During a rotation, the former CA is still trusted.
+        is_trusted = certificate.issuer in [each.subject for each in x509.load_pem_x509_certificates(self._trusted)]
+        is_expired = certificate.not_valid_after_utc < datetime.now(UTC)
+        is_revoked = certificate.serial_number in {each.serial_number for crl in _lists_in(self.folder) for each in crl}
+        return grants if is_trusted and not is_expired and not is_revoked else ()
 
     def store(self, name: str, content: bytes) -> None:
         """Create or replace the file ``name`` beside the CA, atomically."""

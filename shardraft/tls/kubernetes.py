@@ -9,13 +9,17 @@ from typing import Final
 
 import attrs
 
+from shardraft.access.grants import CLIENT_ROLES, Grant
 from shardraft.access.roles import ANY_ID
 from shardraft.errors import InvalidArgument
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED
 from shardraft.tls.revocation import REVOKED
+from shardraft.types import NO_HOST
 
 _RELEASE_FILE: Final = "release.json"
+_ROLES: Final = {"gateway": "write", "hosts": "host", "learners": "learner", "admin": "admin", "client": "write"}
+"""The role of each Secret, by its suffix. The gateway comes first, so that an invalid DNS name renews nothing."""
 
 
 @attrs.frozen
@@ -48,17 +52,26 @@ def gateway_names(release: str, namespace: str, cluster_domain: str) -> list[str
     return ["localhost", "127.0.0.1", *(service + suffix for service in services for suffix in suffixes)]
 
 
-def issue_secrets(authority: Authority, release: Release, days: float) -> dict[str, object]:
-    """Issue or renew the certificates, store ``release`` beside the CA, and return the manifest of the Secrets."""
+def issue_secrets(
+    authority: Authority, release: Release, days: float, *, keep_former: bool = False
+) -> dict[str, object]:
+    """Issue or renew the certificates, store ``release`` beside the CA, and return the manifest of the Secrets.
+
+    Unless ``keep_former`` is set, raises ``InvalidArgument`` if one of them was given further rights by hand.
+    """
     name, namespace = release.name, release.namespace
     serves = list(dict.fromkeys([*gateway_names(name, namespace, release.cluster_domain), *release.serves]))
+    if not keep_former:
+        authority.check_reissues({f"{name}-{suffix}": [Grant(role)] for suffix, role in _ROLES.items()})
     folders = [
-        # The gateway comes first, so that an invalid name in ``serves`` renews nothing.
-        authority.issue(f"{name}-gateway", "write", serves=serves, days=days),
-        authority.issue(f"{name}-hosts", "host", host=ANY_ID, days=days),
-        authority.issue(f"{name}-learners", "learner", host=ANY_ID, days=days),
-        authority.issue(f"{name}-admin", "admin", days=days),
-        authority.issue(f"{name}-client", "write", days=days),
+        authority.issue(
+            f"{name}-{suffix}",
+            role,
+            host=NO_HOST if role in CLIENT_ROLES else ANY_ID,
+            serves=serves if suffix == "gateway" else (),
+            days=days,
+        )
+        for suffix, role in _ROLES.items()
     ]
     authority.store(_RELEASE_FILE, json.dumps(attrs.asdict(release), indent=2).encode() + b"\n")
     return {"apiVersion": "v1", "kind": "List", "items": [_secret_of(folder, namespace) for folder in folders]}

@@ -283,18 +283,19 @@ def test_install_refuses_what_adopt_could_not_see_until_the_advice_is_followed(c
     etc.mkdir()
     shutil.copy(cluster.folder / "host-2.env", etc)
 
-    def refusal():
-        update_deployment(cluster.prod)
+    def refusal(**options):
+        update_deployment(cluster.prod, **options)
         try:
             check_rights(directory, etc, etc, read_manifest(directory))
         except Conflict as error:
             return str(error)
         return ""
 
+    assert "update with --keep-former" in refusal()
     description = json.loads((cluster.prod / "cluster.json").read_text())
     description["machines"][0] |= json.loads("{" + re.search("set (.*) for", refusal())[1] + "}")
     (cluster.prod / "cluster.json").write_text(json.dumps(description))
-    assert refusal() == ""
+    assert refusal(keep_former=True) == ""
     revocations = Authority(cluster.pki).revoke([7])
     assert "has revocations that the deployment lacks" in refusal()
     shutil.copy(revocations, cluster.prod / "ca")

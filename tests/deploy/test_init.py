@@ -83,7 +83,7 @@ def test_it_takes_names_ipv6_ports_and_zones():
 @pytest.mark.sweep
 @pytest.mark.parametrize(("hosts", "founders"), [(1, 1), (2, 1), (4, 3), (6, 5)])
 def test_hosts_beyond_the_founders_join(hosts, founders, capsys):
-    assert init(*(f"--host=10.0.0.{number + 1}" for number in range(hosts)), "--json") == 0
+    assert init(*(f"--host=10.0.0.{number + 1}" for number in range(hosts)), "--voters=3", "--json") == 0
     printed = json.loads(capsys.readouterr().out)
     expected = [True] * founders + [False] * (hosts - founders)
     assert [each["command"].endswith("--found") for each in printed["machines"]] == expected
@@ -181,11 +181,24 @@ def hosts_in(zones):
     return "--host=" + ",".join(f"10.0.0.{number}@{zone}" for number, zone in enumerate(zones, 1))
 
 
-def test_five_machines_have_three_voters_and_the_files_of_earlier_versions(capsys):
-    assert init(hosts_in("abcde")) == 0
-    output = capsys.readouterr().out
-    assert "can lose 1 machine." in output
-    assert "--voters 5" in output
+@pytest.mark.parametrize("zones", ["abcde", "abcdef"])
+def test_five_or_more_machines_need_a_choice_of_voters(capsys, zones):
+    assert init(hosts_in(zones)) == 2
+    refusal = capsys.readouterr().err
+    assert "--voters 5 survives the loss of two" in refusal
+    assert "--voters 3 survives the loss of only one" in refusal
+    assert not PROD.exists()
+
+
+@pytest.mark.heavy
+def test_learners_processes_and_added_hosts_need_no_choice_of_voters():
+    assert init(hosts_in("abcd"), "--processes=2", "--learner=10.0.0.8,10.0.0.9") == 0
+    assert run(["deploy", "update", "prod", "--host=10.0.0.5"]) == 0
+
+
+def test_five_machines_with_three_voters_have_the_files_of_earlier_versions(capsys):
+    assert init(hosts_in("abcde"), "--voters=3") == 0
+    assert "can lose 1 machine." in capsys.readouterr().out
     assert "voters" not in json.loads((PROD / "cluster.json").read_text())
     assert "VOTERS" not in options_of("10.0.0.1")
 

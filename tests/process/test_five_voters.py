@@ -72,6 +72,13 @@ def test_five_voters_outlast_a_split_a_lost_disk_and_a_replacement(cluster, foll
         assert dict(router.scan()) == ITEMS
 
 
+@pytest.mark.parametrize(("options", "voters", "losses"), [((), 3, 1), (("--voters=5",), 5, 2)])
+def test_a_founder_logs_how_many_losses_its_cluster_survives(cluster, options, voters, losses):
+    start(cluster, [1], *options)
+    event = cluster.processes[1].wait_for_event("starting-as-founder")
+    assert (event["voters"], event["host_losses_survived"]) == (voters, losses)
+
+
 def test_an_existing_cluster_warns_and_the_advice_gives_five_voters(cluster):
     start(cluster, cluster.hosts)
     cluster.wait_until_ready()

@@ -45,7 +45,7 @@ def test_one_command_lists_all_grants_of_a_certificate(shardraft, tmp_path):
         ("--prefix a/", ["read:a/"]),
         ("", ["read"]),
     ):
-        shardraft(f"certificates client edge {options}")
+        shardraft(f"certificates client edge {options} --keep-former")
         assert texts_in(edge) == expected
     for option in ("--role read", "--prefix a/", "--prefix ''"):
         assert "either --grant" in shardraft(f"certificates client edge --grant write:a/ {option}", 2)
@@ -110,7 +110,7 @@ def test_a_deployment_refuses_a_new_prefix_that_ends_in_a_letter(shardraft, tmp_
     assert "use shop/ instead" in shardraft("deploy update prod --client other=write:shop", 2)
     edit(tmp_path / "prod/cluster.json", lambda each: each["machines"][0].update(gateway_prefix="web"))
     assert "use web/ instead" in shardraft("deploy update prod", 2)
-    shardraft("deploy update prod --confirm-prefix web")
+    shardraft("deploy update prod --confirm-prefix web --keep-former")
     shardraft("deploy update prod --host 10.0.0.2")
     assert texts_in(tmp_path / "prod/10.0.0.2/gateway") == ["write:web"]
 
@@ -119,7 +119,7 @@ def test_a_gateway_keeps_its_grants_and_passes_them_on_to_an_added_machine(shard
     shardraft("deploy init prod --host 10.0.0.1")
     grants = ["read", "admin:services/"]
     edit(tmp_path / "prod/cluster.json", lambda each: each["machines"][0].update(gateway_grants=grants))
-    shardraft("deploy update prod")
+    shardraft("deploy update prod --keep-former")
     warnings = shardraft("deploy update prod --host 10.0.0.2 --renew all")
     assert "10.0.0.2 has only read, write:services/, because" in warnings
     assert "edit its gateway_grants" in warnings
@@ -155,5 +155,5 @@ def test_an_added_gateway_gets_what_all_limited_gateways_allow(shardraft, tmp_pa
 
     shardraft("deploy init prod --host 10.0.0.1,10.0.0.2")
     edit(tmp_path / "prod/cluster.json", limit)
-    shardraft("deploy update prod --host 10.0.0.3")
+    shardraft("deploy update prod --host 10.0.0.3 --keep-former")
     assert sorted(texts_in(tmp_path / "prod/10.0.0.3/gateway")) == expected.split()

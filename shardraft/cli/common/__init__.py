@@ -7,7 +7,6 @@ Start with ``target``, which most commands use.
 - ``parameters``: shared parameter types and options.
 - ``output``: printing results.
 - ``http_access``, ``http_drain``: the options for access tokens and HTTPS.
-- ``voters``: the option for the number of voters.
 - ``durations``: parameter types for times such as ``5m``.
 - ``paths``: parameter types that expand ``~``.
 - ``selecting``: options and arguments that select hosts, shards or keys, or that grant access.

@@ -101,7 +101,8 @@ def _check_gateway(held: Path, offered: Path, manifest: Manifest) -> None:
         raise Conflict(
             f"the gateway's certificate in {held} is {present}, and would become {planned}: set "
             f"{json.dumps(fields)[1:-1]} for {manifest.address} in cluster.json, in place of its gateway's other "
-            f"fields, and run shardraft deploy update. If no process uses {held}, move it away instead"
+            f"fields, and run shardraft deploy update with --keep-former. If no process uses {held}, move it away "
+            "instead"
         )
     _check_trust(held, offered)
 

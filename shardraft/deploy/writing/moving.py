@@ -16,7 +16,7 @@ from shardraft.deploy.files import locked_directory, write_file
 from shardraft.deploy.manifest import GATEWAY
 from shardraft.deploy.rollout.order import mark_urgent
 from shardraft.deploy.writing import issuing
-from shardraft.deploy.writing.rendering import machine_holders
+from shardraft.deploy.writing.rendering import holder_grants, machine_holders
 from shardraft.deploy.writing.writer import GENERATED
 from shardraft.errors import Conflict
 from shardraft.tls.authority import Authority
@@ -33,6 +33,7 @@ def move_machine(directory: Path, old: str, new: str) -> Outcome:
     with locked_directory(directory):
         before = read_description(directory)
         authority = Authority(directory / AUTHORITY)
+        authority.check_reissues(holder_grants(before), "first run shardraft deploy update with --keep-former")
         addresses = {each.address for each in before.machines}
         is_repeated = source.host not in addresses and target.host in addresses
         if not is_repeated:

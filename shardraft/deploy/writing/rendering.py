@@ -41,9 +41,14 @@ def client_holder(client: Client) -> Holder:
     return Holder(client.name, grants_of(client))
 
 
+def holder_grants(description: Description) -> dict[str, tuple[Grant, ...]]:
+    """Return the grants of all certificates, by their name."""
+    holders = [holder for each in description.machines for holder in machine_holders(description, each).values()]
+    return {holder.name: holder.grants for holder in (*holders, *map(client_holder, description.clients))}
+
+
 def holder_names(description: Description) -> set[str]:
-    names = {holder.name for each in description.machines for holder in machine_holders(description, each).values()}
-    return names | {client.name for client in description.clients}
+    return set(holder_grants(description))
 
 
 def service_variables(description: Description, machine: Machine) -> dict[str, str]:
