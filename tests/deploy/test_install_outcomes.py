@@ -179,15 +179,17 @@ def test_a_failed_upgrade_restores_the_options_and_only_a_version_that_can_run(
 
 
 @pytest.mark.parametrize("force", [False, True])
-def test_an_upgrade_beside_a_host_that_is_too_old_stops_nothing(deployment, member, monkeypatch, force):
-    monkeypatch.setattr(Observer, "too_old_hosts", lambda _: ["10.0.0.2:7400"])
+@pytest.mark.parametrize(("state", "program"), [("active", NEW_PROGRAM), ("inactive", FORMER_PROGRAM)])
+def test_nothing_stops_or_starts_in_a_cluster_that_is_too_old(deployment, member, monkeypatch, force, state, program):
+    monkeypatch.setattr(Observer, "why_too_old", lambda _: "the cluster uses feature level 6")
+    member.units[UNIT] = attrs.evolve(member.units[UNIT], state=state)
     before = member.files()
-    with pytest.raises(Conflict, match=r"10\.0\.0\.2:7400 runs shardraft 0\.8\.0 or earlier.*systemctl stop"):
-        member.install(deployment / HOST, force=force, program=NEW_PROGRAM)
+    with pytest.raises(Conflict, match=r"uses feature level 6.*nothing was stopped"):
+        member.install(deployment / HOST, force=force, program=program)
     assert (member.files(), member.verbs, member.safe_stops) == (before, [], 0)
 
-    member.units[UNIT] = attrs.evolve(member.units[UNIT], state="inactive")
-    member.install(deployment / HOST, force=force, program=NEW_PROGRAM)
+    monkeypatch.setattr(Observer, "why_too_old", lambda _: "")
+    member.install(deployment / HOST, force=force, program=program)
     assert member.verbs == ["restart"]
 
 

@@ -1,10 +1,11 @@
-"""A deployment never runs replicas with different leases or limits on sessions."""
+"""A deployment never runs replicas with different leases, or with limits on sessions that are not replicated."""
 
 import attrs
 import pytest
 
 from shardraft.deploy.changes import Changes
-from shardraft.deploy.directory import update_deployment
+from shardraft.deploy.directory import init_deployment, update_deployment
+from shardraft.deploy.installing.observer import Observer
 from shardraft.deploy.manifest import read_manifest
 from shardraft.deploy.rollout.steps import Rollout, RolloutOptions
 from shardraft.errors import Conflict, InvalidArgument
@@ -44,12 +45,48 @@ def test_an_added_machine_is_rolled_out_only_with_the_values_of_the_hosts(prod, 
     assert len(Rollout(prod, ["10.0.0.9"], RolloutOptions(dry_run=True)).remaining) == 1
 
 
-@pytest.mark.parametrize("settings", [LEASE, SESSIONS])
-def test_a_host_gets_other_values_only_while_it_is_stopped(deployment, member, settings):  # noqa: F811
-    configure(deployment / HOST, settings)
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("state", ["active", "inactive"])
+def test_a_limit_on_sessions_rolls_only_once_it_is_flushed(deployment, member, monkeypatch, state, force):  # noqa: F811
+    unflushed = [2]
+    monkeypatch.setattr(Observer, "without_flushed_session_limits", lambda _, counts_silent: unflushed)
+    member.units[UNIT] = attrs.evolve(member.units[UNIT], state=state)
+    configure(deployment / HOST, SESSIONS)
+    update_deployment(deployment)
+    with pytest.raises(Conflict, match=r"sessions_max would change from 10000 to 20000, but process 2 has not"):
+        member.install(deployment / HOST, force=force)
+    assert member.verbs == []
+    assert not (member.config_dir / "settings.toml").exists()
+
+    unflushed.clear()
+    member.install(deployment / HOST, force=force)
+    assert member.verbs == ["restart"]
+    assert member.holds(deployment / HOST, "settings.toml")
+
+
+def test_stating_the_defaults_is_no_change(deployment, member, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(Observer, "without_flushed_session_limits", lambda _, counts_silent: [2])
+    configure(deployment / HOST, "[raft]\nlease_ms = 0\n[limits]\nsessions_max = 10000\n")
+    update_deployment(deployment)
+    member.install(deployment / HOST, force=False)
+    assert member.verbs == ["restart"]
+
+
+def test_the_only_host_machine_gets_another_lease_in_one_restart(tmp_path, machine):  # noqa: F811
+    init_deployment(tmp_path / "single", Changes(hosts=[HOST]))
+    machine.install(tmp_path / "single" / HOST, found=True)
+    configure(tmp_path / "single" / HOST, LEASE)
+    update_deployment(tmp_path / "single")
+    machine.install(tmp_path / "single" / HOST, force=True)
+    assert machine.verbs == ["restart"]
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_a_host_gets_another_lease_only_while_it_is_stopped(deployment, member, force):  # noqa: F811
+    configure(deployment / HOST, LEASE)
     update_deployment(deployment)
     with pytest.raises(Conflict, match=r"would change from .* Stop all hosts first"):
-        member.install(deployment / HOST, force=False)
+        member.install(deployment / HOST, force=force)
     assert member.verbs == []
     assert not (member.config_dir / "settings.toml").exists()
 

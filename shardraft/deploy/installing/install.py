@@ -28,7 +28,7 @@ from shardraft.deploy.installing.interruptions import deferred_signals
 from shardraft.deploy.installing.observer import Observer
 from shardraft.deploy.installing.service_files import ServiceFiles
 from shardraft.deploy.installing.services import Services
-from shardraft.deploy.installing.shared_settings import check_unchanged
+from shardraft.deploy.installing.shared_settings import changed_settings, check_lease_unchanged, check_session_limits
 from shardraft.deploy.installing.start_check import STAGING_PREFIX, why_not_start
 from shardraft.deploy.installing.supervisors import advice_without_systemd
 from shardraft.deploy.installing.system import USER, Account, System
@@ -131,8 +131,8 @@ class Installation:
         if self._needs_start(files, self._record.started) and (cause := self._why_not_start(self._files, files)):
             self._refuse(cause, files, credentials)
         self._install_credentials(credentials)
-        if files.changes_program and not options.dry_run and system.unit_state(self._unit).is_running:
-            self._check_versions()
+        if self._needs_start(files, self._record.started):
+            self._check_cluster()
         self._prepare_data_directory()
         self._grant_permit()
         outcome = self._run_main_service(files)
@@ -357,7 +357,6 @@ class Installation:
         options, unit, former_start = self._options, self._unit, self._record.started
         state, needs_start = self._system.unit_state(unit), self._needs_start(files, former_start)
         if needs_start and state.is_running and self.manifest.role == "host" and not options.force:
-            check_unchanged(self._directory, self._system.config_dir, self.manifest)
             self._await_safe_stop(self._former_variables or self._variables)
         if needs_start:
             self._update_record(started="")
@@ -400,14 +399,20 @@ class Installation:
             failure + (self._empty_disk_advice() if verdict.state is State.STOPPED else ". It keeps running")
         )
 
-    def _check_versions(self) -> None:
-        """Raise ``Conflict`` if a host runs a version beside which this one cannot start. ``--force`` cannot help."""
-        if endpoints := self._observer(self._former_variables or self._variables).too_old_hosts():
-            raise Conflict(
-                f"the host at {endpoints[0]} runs shardraft 0.10.0 or earlier, beside which this version cannot run. "
-                "Nothing was stopped. Roll out 0.11.0 first, or run systemctl stop 'shardraft-*.service' on all "
-                "machines and then repeat this command (docs/operate/upgrading.md)"
-            )
+    def _check_cluster(self) -> None:
+        """Raise ``Conflict`` if the cluster cannot have a process with this version and these settings."""
+        options, manifest = self._options, self.manifest
+        changes = changed_settings(self._directory, self._system.config_dir, manifest)
+        # The restart of the only host machine stops all hosts.
+        if len(manifest.endpoints) > 1 and self._system.unit_state(self._unit).is_running:
+            check_lease_unchanged(changes)
+        if options.dry_run:
+            return
+        observer = self._observer(self._former_variables or self._variables)
+        # A stopped or new machine is checked too, because the start of one host would override a hold on the level.
+        if reason := observer.why_too_old():
+            raise Conflict(f"{reason}. Then repeat this command; nothing was stopped (docs/operate/upgrading.md)")
+        check_session_limits(changes, partial(observer.without_flushed_session_limits, counts_silent=not options.force))
 
     def _await_safe_stop(self, variables: Mapping[str, str]) -> None:
         observer = self._observer(variables)

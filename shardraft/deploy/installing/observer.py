@@ -24,18 +24,19 @@ from shardraft.deploy.installing.verdicts import (
 )
 from shardraft.deploy.installing.waits import Cluster, local_endpoint
 from shardraft.deploy.manifest import GATEWAY, Manifest
+from shardraft.levels import LEVEL_MIN
 from shardraft.reporting import named
 from shardraft.requests.admin import StatusReply
 from shardraft.server.startup.permits import FOUND, JOIN, is_member, read_permit
 from shardraft.storage.siblings import process_endpoints, process_ids, sibling_directory
 from shardraft.tls.credentials import CERTIFICATE, KEY
-from shardraft.types import NO_HOST, Endpoint, Upstream
+from shardraft.types import NO_HOST, Endpoint, HostId, Upstream
 from shardraft.wire.hello import Purpose
 from shardraft_router.blocking import Router, open_router
 
 REQUEST_SECONDS: Final = 5.0
 _TOO_OLD: Final = "too old"
-"""A part of the router's reason for refusing a host below ``CLIENT_LEVEL_MIN``."""
+"""A part of the router's reason for refusing a host below ``LEVEL_MIN``."""
 
 
 class Observer:
@@ -87,9 +88,43 @@ class Observer:
         with self._router(self._host_endpoints()) as router:
             return router.admin.view(learners=False)
 
-    def too_old_hosts(self) -> list[str]:
-        """Return the endpoints of the running hosts that the router refuses because of their version."""
-        return [each.endpoint for each in self.view().unreachable if _TOO_OLD in each.reason]
+    def why_too_old(self) -> str:
+        """Return why this version cannot run beside the running cluster, with the remedy, or ""."""
+        view = self.view()
+        answers: dict[str, StatusReply | str] = {each.endpoint: each.reason for each in view.unreachable}
+        if not view.hosts:  # A learner may have no route to the hosts.
+            answers |= {parent: self.status(parent) for parent in self._parents}
+        if old := [endpoint for endpoint, answer in answers.items() if isinstance(answer, str) and _TOO_OLD in answer]:
+            return (
+                f"the process at {old[0]} runs shardraft 0.10.0 or earlier, beside which this version cannot run. "
+                "Roll out 0.11.0 first, or run systemctl stop 'shardraft-*.service' on all machines"
+            )
+        statuses = [*view.hosts, *(each for each in answers.values() if isinstance(each, StatusReply))]
+        if (in_use := max((each.level.in_use for each in statuses), default=LEVEL_MIN)) < LEVEL_MIN:
+            return (
+                f"the cluster uses feature level {in_use}, and this version needs {LEVEL_MIN}. "
+                f"Run shardraft level --release, and wait until shardraft level shows {LEVEL_MIN} in use"
+            )
+        return ""
+
+    def without_flushed_session_limits(self, *, counts_silent: bool) -> list[HostId]:
+        """Return the voter hosts, and the parts of this learner, whose flushed state lacks the limits on sessions.
+
+        Other learners keep their settings until their own installation, so they do not count. A learner may have no
+        route to the hosts, so silent hosts count only for a host.
+        """
+        view = self.view()
+        own = [each for each in map(self.status, self._own.values()) if isinstance(each, StatusReply)]
+        statuses = {each.host: each for each in (*view.hosts, *own)}
+        expected = {host for host in self._own if is_member(self._directory_of(host))}
+        if self._manifest.role == "host":
+            expected |= {host for shard in view.shards for host in shard.hosts if host not in self._own}
+        lacking = {
+            host
+            for host, status in statuses.items()
+            if not all(shard.has_flushed_session_limits for shard in status.shards)
+        }
+        return sorted(lacking | (expected - statuses.keys() if counts_silent else set()))
 
     def knows_leader(self) -> bool:
         """Returns whether a process reports a leader, which proves that it belongs to a cluster."""

@@ -1,11 +1,13 @@
 """Refuses to run processes with different values of the settings on which all replicas must agree.
 
-The hosts do not compare these values. With different leases, a former leader could answer with stale data. With
-different limits on sessions, one replica could apply a write that the others refuse.
+The hosts do not compare their leases, and with different ones a former leader could answer with stale data. The limits
+on sessions are replicated from ``LEVEL_SESSION_LIMITS`` on. Until a replica has flushed them, it applies its log with
+its own settings after a restart, and so could apply a write that the others refuse.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +16,7 @@ from shardraft.deploy.environment_file import read_environment
 from shardraft.deploy.manifest import CONFIG_DIR, MANIFEST, Manifest, read_manifest
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.server.startup.config_file import read_config
+from shardraft.types import HostId
 
 _LEASE: Final = "lease_ms"
 _SESSION_LIMITS: Final = ("sessions_max", "session_idle_ms_min", "session_window_max")
@@ -36,15 +39,34 @@ def check_same_in_deployment(directory: Path, manifest: Manifest) -> None:
             )
 
 
-def check_unchanged(directory: Path, config_dir: Path, manifest: Manifest) -> None:
-    """Raise ``Conflict`` if the machine's ``directory`` has other values than are installed in ``config_dir``."""
+def changed_settings(directory: Path, config_dir: Path, manifest: Manifest) -> dict[str, str]:
+    """Describe each value in the machine's ``directory`` that differs from the one installed in ``config_dir``."""
     new, installed = _shared_settings(directory, manifest), _shared_settings(config_dir, manifest)
-    if name := _first_difference(new, installed):
-        section = "turning-leases-on" if name == _LEASE else "raising-the-limit-on-sessions"
+    return {
+        name: f"{name} would change from {installed[name]} to {value}"
+        for name, value in new.items()
+        if value != installed.get(name, value)
+    }
+
+
+def check_lease_unchanged(changes: Mapping[str, str]) -> None:
+    """Raise ``Conflict`` if the ``changes`` of a running host include the lease."""
+    if _LEASE in changes:
         raise Conflict(
-            f"{name} would change from {installed[name]} to {new[name]} in a running host, and a rolling restart would "
-            "leave hosts with different values. Nothing was stopped. Stop all hosts first, as "
-            f"docs/operate/change-cluster.md#{section} describes"
+            f"{changes[_LEASE]} in a running host, and a rolling restart would leave hosts with different values. "
+            "Nothing was stopped. Stop all hosts first, as docs/operate/change-cluster.md#turning-leases-on describes"
+        )
+
+
+def check_session_limits(changes: Mapping[str, str], find_unflushed: Callable[[], Sequence[HostId]]) -> None:
+    """Raise ``Conflict`` if ``changes`` include a limit on sessions, and a process might still apply its own value."""
+    changed = [changes[name] for name in _SESSION_LIMITS if name in changes]
+    if changed and (unflushed := find_unflushed()):
+        raise Conflict(
+            f"{', '.join(changed)}, but process {unflushed[0]} has not confirmed that it has flushed the replicated "
+            "limits on sessions, so replicas could differ. Nothing was stopped. Keep the former value until all "
+            "machines are up and upgraded. Then run shardraft level --release and shardraft compact, and change it "
+            "(docs/operate/change-cluster.md#raising-the-limit-on-sessions)"
         )
 
 

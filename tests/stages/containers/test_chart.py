@@ -19,6 +19,8 @@ from tests.containers.lab import ENVIRONMENT, ROOT
 EXAMPLES = ROOT / "examples/deploy"
 CERT_MANAGER = "--set tls.mode=certManager,tls.issuerRef.name=ca"
 ALL_KINDS = f"{CERT_MANAGER} --set backup.claim=backups,restoring=true"
+HOOK_OPTIONS = {"name": "store", "namespace": "shop", "kept_volume": [], "insecure": True}
+HOOK_OPTIONS |= {"settings": "", "stops_no_host": False, "refusal_if_new": ""}
 
 
 def run(command):
@@ -227,7 +229,7 @@ def test_the_health_check_is_skipped_only_if_no_founder_has_a_name(monkeypatch, 
     monkeypatch.setenv("SHARDRAFT_ENDPOINT", ",".join(f"{name}:7400" for name in errors))
     hook = runpy.run_path(str(EXAMPLES / "chart/files/hook.py"))
     counts = {"replicas": 3, "former_replicas": 3, "processes": 1}
-    release = hook["Release"](Namespace(name="store", namespace="shop", kept_volume=[], insecure=True, **counts))
+    release = hook["Release"](Namespace(**HOOK_OPTIONS, **counts))
     release.before_upgrade()
     errors["store-3"] = last_error
     with pytest.raises(hook["NotYet"], match="outage"):
@@ -255,7 +257,7 @@ def test_a_repeated_upgrade_ends_the_drain_of_a_returning_host_but_not_that_of_a
     monkeypatch.setattr(subprocess, "run", answer)
     hook = runpy.run_path(str(EXAMPLES / "chart/files/hook.py"))
     counts = {"replicas": 5, "former_replicas": 5, "processes": 1}
-    release = hook["Release"](Namespace(name="store", namespace="shop", kept_volume=[], insecure=True, **counts))
+    release = hook["Release"](Namespace(**HOOK_OPTIONS, **counts))
     with pytest.raises(hook["NotYet"], match="drain machine:5 --undo"):
         release.after_upgrade()
     hosts.append(hosts[-1] | {"id": 5, "drained_by_removal": True})
