@@ -29,6 +29,7 @@ def diverge(site, process):
         store.commit_state(StateBatch(0, (MachineImage(attrs.evolve(state, revision=state.revision + 1), {}),)))
     site.configure(hash_check_entries=1, flush_age_ms_max=100)
     site.start(process)
+    site.wait(lambda: site.status(process).readiness.ready)
     site.write()
 
 

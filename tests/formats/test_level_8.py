@@ -15,10 +15,8 @@ LIMITS = SessionLimits(sessions_max=5_000, session_idle_ms_min=90_000, session_w
 
 
 def test_the_entry_leads_to_the_stored_state_and_its_hash():
-    entry, stored = (
-        decode_entry(bytes.fromhex(SAMPLE["entry"]), 1),
-        decode_machine_state(bytes.fromhex(SAMPLE["state"])),
-    )
+    entry = decode_entry(bytes.fromhex(SAMPLE["entry"]), 1)
+    stored = decode_machine_state(bytes.fromhex(SAMPLE["state"]))
     assert (entry.kind, entry.payload) == (EntryKind.SESSION_LIMITS, encode_session_limits(LIMITS))
     machine = new_machine(attrs.evolve(new_machine().state(), revision=7))
     machine.apply_session_limits(1, entry.term, entry.time_us, entry.checksum, decode_session_limits(entry.payload))

@@ -8,6 +8,7 @@ import time
 from operator import attrgetter
 
 import shardraft
+from shardraft.levels import LEVEL_SESSION_LIMITS
 from shardraft.requests.admin import LEVEL_NOT_HELD
 from shardraft.types import Upstream
 from tests.system.world import HOSTS, id_of
@@ -218,4 +219,5 @@ class NewCluster:
             following="" if is_voter else "streaming",
             stuck_transactions=(),
             sessions_used_percent=_between(0, 99) if leads else None,
+            has_flushed_session_limits=self._view.level.in_use >= LEVEL_SESSION_LIMITS and replica.flushed_index > 0,
         )
