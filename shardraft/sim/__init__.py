@@ -27,6 +27,7 @@ Start reading at ``run``, then ``world`` and ``process``.
 - ``levels``: announcements and checks of feature levels during upgrades.
 - ``disk``: disk threads, their latencies, and the writes that survive a crash.
 - ``store``: the contents of a disk, as an in-memory ``Store``.
+- ``settings``: the settings that differ between processes and between their starts.
 - ``snapshots``: the chunk format of simulated snapshots.
 - ``codec``: a batch codec that does not need Cap'n Proto.
 - ``checks``: the invariants, the oracle, and the checkers of client histories.
