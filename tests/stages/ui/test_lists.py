@@ -15,13 +15,13 @@ from tests.gateway.calling import served
 from tests.stages.ui.browsing import NAMES, audit, page_of
 
 
-def test_every_prefix_of_an_access_token_is_offered_and_no_link_leads_outside(browser, cluster, tmp_path):
+def test_every_prefix_of_an_access_token_is_offered_and_no_link_leads_outside(browser, empty_cluster, tmp_path):
     file, markup = tmp_path / "tokens.json", "<b>&?#/"
     secret = add_token(file, "ada", "write:shop/", "read:shared/x/", f"read:{markup}")
     with (
-        blocking.open_router(cluster.endpoints, timeout_seconds=60) as router,
+        blocking.open_router(empty_cluster.endpoints, timeout_seconds=60) as router,
         router.lock("shared/x/job", ttl_seconds=600),
-        served(Gateway(cluster.endpoints, tokens=file)) as call,
+        served(Gateway(empty_cluster.endpoints, tokens=file)) as call,
         page_of(
             browser, f"http://127.0.0.1:{call.port}/", http_credentials={"username": "", "password": secret}
         ) as page,

@@ -149,9 +149,10 @@ def check_that_a_burst_pauses_the_feed(page, router):
     expect(page.locator("#changes li").first).to_contain_text("Gap")
 
 
-def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
-    gateway = Gateway(cluster.endpoints, takes_plain=True)
-    with blocking.open_router(cluster.endpoints) as router, mounted(gateway) as base, page_of(browser, base) as page:
+def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, empty_cluster):
+    endpoints = empty_cluster.endpoints
+    gateway = Gateway(endpoints, takes_plain=True)
+    with blocking.open_router(endpoints) as router, mounted(gateway) as base, page_of(browser, base) as page:
         router.put_many({b"many/%02d" % n: b"" for n in range(60)} | {b"a&b/\xff": b"\0\xfe", "a&b/\u202ex": b"1\n2"})
         revision = router.put(f"a&b/{MARKUP}", MARKUP.encode(), ttl_seconds=36_000)
         page.clock.install()
