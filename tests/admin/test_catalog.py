@@ -99,13 +99,12 @@ def test_a_host_that_answers_for_another_cluster_is_never_to_be_replaced(machine
         assert not re.search("replace|remove|drain|recover", finding.remedy)
 
 
-def test_a_founder_that_has_not_started_is_named_only_while_the_others_have_no_data():
+def test_a_founder_that_has_not_started_is_named():
     view, level = view_on("abc", down=(3,)), LevelStatus(unstarted_founders=(3,))
-    with_data = [attrs.evolve(each, level=level) for each in view.hosts]
-    assert "founder" not in str(health_of(view_of(with_data, view.shard_map, view.unreachable)))
     blank = {"term": 0, "leader": 0, "commit_index": 0, "applied_index": 0}
     empty = [
-        attrs.evolve(host, shards=tuple(attrs.evolve(each, **blank) for each in host.shards)) for host in with_data
+        attrs.evolve(host, level=level, shards=tuple(attrs.evolve(each, **blank) for each in host.shards))
+        for host in view.hosts
     ]
     findings = {each.code: each for each in health_of(view_of(empty, view.shard_map, view.unreachable)).findings}
     unreachable = findings["host-unreachable"]

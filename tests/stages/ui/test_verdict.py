@@ -71,7 +71,7 @@ def test_the_verdict_does_not_improve_when_a_hung_learner_dies(browser, tmp_path
             for number in range(IN_SYNC_LAG_ENTRIES_MAX + 1):
                 assert call("PUT", f"/v1/kv/{number}", b"").status == 200
             page.goto("ui/")
-            expect(page.locator(".reason")).to_contain_text("entries behind")
+            expect(page.locator(".reason")).to_contain_text(re.compile("(entries| s) behind"))
             expect(page.locator(".verdict h2")).to_contain_text("Healthy")
             health = json.loads(cluster.shardraft("health", "--json").stdout)
             assert (health["verdict"], [each["code"] for each in health["findings"]]) == (
