@@ -69,6 +69,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``hedging``: sending overdue reads to a second replica.
 - ``pacing``: delaying requests under load, so that batches are larger.
 - ``freshness``: read policies, and causal tokens.
+- ``sealing``: the text form of watch tokens and cursors.
 - ``scans``: scans, lists and counts.
 - ``whole``: repairing reads that show part of a transaction.
 - ``counters``: ``add``.

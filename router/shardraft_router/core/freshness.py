@@ -13,6 +13,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import INTEGER_MAX, META_SHARD, Index, ShardId
 from shardraft_router.core.routing.founding import FoundingPin, digests_differ
+from shardraft_router.core.sealing import WATCH_TOKEN, unsealed
 
 UNKNOWN_INDEX: Final = INTEGER_MAX
 """Stands for the log index of a write whose reply did not include one.
@@ -239,10 +240,23 @@ def decode_token(token: str, is_causal: bool = False) -> Demand:
         body = _body_of(token)
         numbers = _varints(body[5:])
     except ValueError:
+        if len(token) <= TOKEN_CHARACTERS_MAX and unsealed(WATCH_TOKEN, token) is not None:
+            raise InvalidArgument(
+                "this is the token of a watch, not a causal token: pass it to watch(token=...), "
+                "or use the token of router.causal()"
+            ) from None
         raise InvalidArgument("invalid or truncated causal token") from None
     indexes = {numbers[position]: numbers[position + 1] for position in range(0, len(numbers), 2)}
     has_epoch = len(numbers) >= 4 and numbers[0] == numbers[2] == META_SHARD
     return Demand(None, indexes, body[1:5], is_causal, numbers[1] if has_epoch else 0, has_token=True)
+
+
+def is_causal_token(token: str | bytes) -> bool:
+    try:
+        _body_of(token if isinstance(token, str) else token.decode())
+    except ValueError:
+        return False
+    return True
 
 
 def _body_of(token: str) -> bytes:

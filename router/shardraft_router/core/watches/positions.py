@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import struct
-from base64 import b64decode
-from binascii import b2a_base64
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import Final
@@ -15,15 +13,14 @@ from shardraft.errors import Compacted, InvalidArgument
 from shardraft.octets.functions import crc32
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
+from shardraft_router.core.freshness import is_causal_token
 from shardraft_router.core.routing.founding import digest_of, digests_differ
+from shardraft_router.core.sealing import WATCH_TOKEN, seal, unseal, unsealed
 
 UNWATCHED: Final = (1 << 62) - 1
 """The revision that a ``WatchPosition`` has for keys that are not watched. It is higher than that of any change."""
 
 _PLACEHOLDER: Final = UNWATCHED - 1
-_WATCH_TOKEN: Final = b"w"
-_URL_SAFE: Final = bytes.maketrans(b"+/", b"-_")
-_CHECKSUM: Final = struct.Struct("<I")
 _SCOPE: Final = struct.Struct("<8sI")
 _STEP: Final = struct.Struct("<QH")
 _OTHER_KEYS: Final = "the token is from a watch of other keys: resume with the same prefix, key or range"
@@ -96,7 +93,7 @@ def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | No
 
     ``position`` is None while ``follow`` is delivering the results of a scan. Such a token cannot be resumed.
     """
-    return seal(_WATCH_TOKEN, b"".join(_token_pieces(cluster_id, keys, position)))
+    return seal(WATCH_TOKEN, b"".join(_token_pieces(cluster_id, keys, position)))
 
 
 class ShardTokens:
@@ -113,7 +110,7 @@ class ShardTokens:
         """The lowest revision that ``at`` accepts. Below it, the shard's watched keys are at different revisions."""
 
     def at(self, revision: Revision) -> str:
-        return seal(_WATCH_TOKEN, self._head + _STEP.pack(revision, self._start_bytes) + self._tail)
+        return seal(WATCH_TOKEN, self._head + _STEP.pack(revision, self._start_bytes) + self._tail)
 
 
 def _token_pieces(cluster_id: bytes, keys: KeyRange, position: WatchPosition | None) -> list[bytes]:
@@ -134,7 +131,7 @@ def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> Watch
     Raises ``InvalidArgument`` if the token is not for this cluster and these keys, and ``Compacted`` if it has no
     position.
     """
-    body = unseal(_WATCH_TOKEN, token, "the token of a watch")
+    body = _body_of(token)
     steps: dict[bytes, Revision] = {}
     founding = 0
     try:
@@ -159,32 +156,21 @@ def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> Watch
 
 def check_token_keys(token: str | bytes, keys: KeyRange) -> None:
     """Raise ``InvalidArgument`` unless ``token`` is from a watch of ``keys``, in any cluster."""
-    body = unseal(_WATCH_TOKEN, token, "the token of a watch")
+    body = _body_of(token)
     if len(body) < _SCOPE.size:
         raise InvalidArgument("this is not the token of a watch")
     if _SCOPE.unpack_from(body)[1] != _digest(keys):
         raise InvalidArgument(_OTHER_KEYS)
 
 
+def _body_of(token: str | bytes) -> bytes:
+    if unsealed(WATCH_TOKEN, token) is None and is_causal_token(token):
+        raise InvalidArgument(
+            "this is a causal token, not the token of a watch: pass it to a read with AtLeast(...), "
+            "or resume from the token of a watch or of a change"
+        )
+    return unseal(WATCH_TOKEN, token, "the token of a watch")
+
+
 def _digest(keys: KeyRange) -> int:
     return crc32(keys.end, crc32(keys.start, len(keys.start)))
-
-
-def seal(kind: bytes, body: bytes) -> str:
-    """Encode ``body`` as text that is safe in URLs and shells, with a checksum to detect changed or missing
-    characters.
-    """
-    return b2a_base64(kind + body + _CHECKSUM.pack(crc32(body))).translate(_URL_SAFE, b"=\n").decode()
-
-
-def unseal(kind: bytes, text: str | bytes, what: str) -> bytes:
-    """Decode the result of ``seal``. Raises ``InvalidArgument`` for invalid text; ``what`` names the expected kind."""
-    try:
-        bare = (text.encode() if isinstance(text, str) else text).strip()
-        sealed = b64decode(bare + b"=" * (-len(bare) % 4), b"-_", validate=True)
-    except ValueError:
-        sealed = b""
-    body = sealed[len(kind) : -_CHECKSUM.size]
-    if sealed != kind + body + _CHECKSUM.pack(crc32(body)):
-        raise InvalidArgument(f"this is not {what}, or a part of it is missing")
-    return body
