@@ -52,6 +52,9 @@ def status_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
             _print_tls(tls, view.processes)
         for warning in domain_warnings(view):
             print(f"warning: {warning.reason}", file=sys.stderr)
+    if view.foreign_endpoints:
+        others = ", ".join(view.foreign_endpoints)
+        print(f"warning: the endpoints belong to different clusters: another answers at {others}", file=sys.stderr)
     outage = why_unavailable(view)
     if outage:
         print(f"error: {outage}", file=sys.stderr)

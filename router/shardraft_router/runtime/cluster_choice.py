@@ -35,18 +35,20 @@ class ClusterChoice:
         """The hello replies of the cut-off learners whose connections the core does not know yet."""
         self.held: set[str] = set()
         """The endpoints in ``_deferred`` whose connections are ready to send."""
-        self._awaited = set(core.seeds)
+        self.awaited = set(core.seeds)
         """The seeds that have neither answered nor failed."""
+        self.conflict = ""
+        """Names a seed of another cluster, if one has answered. A learner from before a restore does not count."""
         self._overloaded: set[str] = set()
         self._next_warning_us: dict[str, int] = {}
 
     @property
     def _is_open(self) -> bool:
-        return bool(self._awaited) and not self._core.founding_id and self._core.shard_map is None
+        return bool(self.awaited) and not self._core.founding_id and self._core.shard_map is None
 
     def accepted(self, endpoint: str, reply: HelloReply) -> None:
         """Bind the router to the cluster of ``reply``, or defer that. Raises ``ProtocolError`` for another cluster."""
-        self._awaited.discard(endpoint)
+        self.awaited.discard(endpoint)
         self._forget(endpoint)
         if (reply.is_stranded or reply.is_cut_off) and self._is_open:
             self._first_deferred_us = self._first_deferred_us or now_us()
@@ -60,6 +62,8 @@ class ClusterChoice:
         except ProtocolError as error:
             if reply.is_stranded:  # The usual advice, to check the address, would mislead.
                 raise ProtocolError(error.code, STRANDED_ENDPOINT) from None
+            if not reply.is_cut_off and endpoint in self._core.seeds:
+                self.conflict = f"{endpoint}: {error}"
             raise
         if reply.is_stranded:
             self.warn_of_stranded(endpoint)
@@ -75,7 +79,7 @@ class ClusterChoice:
         self.held.discard(endpoint)
 
     def refused(self, endpoint: str, refusal: HelloRefused) -> None:
-        if refusal.code is ErrorCode.OVERLOADED and endpoint in self._awaited:
+        if refusal.code is ErrorCode.OVERLOADED and endpoint in self.awaited:
             self._overloaded.add(endpoint)
         elif is_from_restored_cluster(refusal.text):
             # The outage of this endpoint was logged when the former host stopped, and is not logged again.
@@ -85,7 +89,7 @@ class ClusterChoice:
         """Record that a connection, or an attempt to connect, has ended."""
         self._forget(endpoint)
         if endpoint not in self._overloaded:
-            self._awaited.discard(endpoint)
+            self.awaited.discard(endpoint)
 
     def next_due(self) -> tuple[str, HelloReply] | None:
         """Return a deferred reply that must now be passed to ``accepted`` again, with its endpoint."""
@@ -94,7 +98,7 @@ class ClusterChoice:
         if self._is_open and now_us() < self._deadline_us:
             self._core.wake_at(self._deadline_us)
             return None
-        self._awaited.clear()
+        self.awaited.clear()
         endpoint = min(self.held, key=lambda each: self._deferred[each].is_stranded)
         return endpoint, self._deferred[endpoint]
 
