@@ -13,7 +13,7 @@ import attrs
 from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.reporting import shown
 from shardraft.requests.kinds import Right
-from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
+from shardraft.shards.keyspace import LOCKS, KeyRange, lock_key_heads, prefix_range
 
 RIGHTS: Final = {
     "host": (Right.MAP, Right.PLAN, Right.VOTE),
@@ -28,6 +28,8 @@ GRANTS_MAX: Final = 32
 """The most grants of one certificate or access token. Each key of a batch may be compared with all of them."""
 _LISTED_CHARS_MAX: Final = 300
 """The length at which a message abbreviates a list of grants. A host truncates an error at 1,024 characters."""
+_KEY_CHARS_MAX: Final = 150
+"""The same for a key."""
 
 Keys: TypeAlias = bytes | KeyRange
 """One user key, or a range of user keys."""
@@ -111,8 +113,25 @@ class Grantee:
                     listed = [grant.printable() for grant in self.grants if right in RIGHTS[grant.role]]
                     noun = "prefixes" if len(listed) > 1 else "prefix"
                     raise PermissionDenied(
-                        f"{self.label} may not {right.value} outside its {noun} ({abbreviated(listed, ', ')})"
+                        f"{self.label} may not {right.value} outside its {noun} ({abbreviated(listed, ', ')}), "
+                        f"but the call needs {_described(each)}"
                     )
+
+
+def _described(keys: Keys) -> str:
+    """Name the keys of a denial. They come from the caller's own request, so this reveals nothing that is stored."""
+    if isinstance(keys, bytes):
+        return f"the key {_shortened(keys)}"
+    if keys.end == keys.start + b"\0":
+        return _described(keys.start)
+    if keys == prefix_range(keys.start):
+        return f"the prefix {_shortened(keys.start)}" if keys.start else "all keys"
+    return f"the keys from {_shortened(keys.start) or 'the start'} to {_shortened(keys.end) or 'the end'}"
+
+
+def _shortened(key: bytes) -> str:
+    text = shown(key[: _KEY_CHARS_MAX + 1])
+    return text if max(len(key), len(text)) <= _KEY_CHARS_MAX else f"{text[:_KEY_CHARS_MAX]}..."
 
 
 def _needed_role(right: Right) -> str:
@@ -132,15 +151,8 @@ def is_covered(keys: Keys, prefixes: Prefixes) -> bool:
         if keys.startswith(prefixes):
             return True
         keys = KeyRange(keys, keys + b"\0")
-    first, heads = keys.start, list(prefixes)
-    if first.startswith(LOCKS):
-        heads += [LOCKS + brace + prefix for prefix in prefixes for brace in (b"", b"{")]
-    elif first.startswith(b"{"):  # With range partitioning a lock's name comes first.
-        name = first.partition(b"}")[0]
-        if name[1:].startswith(prefixes):
-            heads.append(name + b"}" + LOCKS)
-    elif not first.startswith(prefixes):
-        return False
+    first = keys.start
+    heads = [*prefixes, *lock_key_heads(first, prefixes)]
     return any(keys.overlap(prefix_range(head)) == keys for head in heads if first.startswith(head))
 
 

@@ -16,6 +16,7 @@ from shardraft.access.grants import Grant, Grantee, Keys, Prefixes, abbreviated,
 from shardraft.errors import ErrorCode, InvalidArgument, PermissionDenied, ProtocolError, Unavailable
 from shardraft.kv.commands import CHECK_RANGE, KEEP, Batch
 from shardraft.kv.ranges import decode_query
+from shardraft.reporting import shown
 from shardraft.requests.kinds import Right
 from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.requests.snapshot_reads import batch_of_read
@@ -45,9 +46,11 @@ class Principal(Grantee):
     cluster: str
     grants: tuple[Grant, ...]
     host: HostId = NO_HOST
+    name: str = attrs.field(default="", eq=False)
+    """The certificate's common name. It appears in denials, and grants no rights."""
 
     @classmethod
-    def named(cls, uris: Iterable[str]) -> Principal:
+    def named(cls, uris: Iterable[str], name: str = "") -> Principal:
         """Parse a certificate's URI names, of which each of ours is one grant. Raises ``InvalidArgument``."""
         ours = [uri for uri in uris if uri.startswith(SCHEME)]
         found = [match for match in map(_URI.fullmatch, ours) if match]
@@ -62,7 +65,7 @@ class Principal(Grantee):
             raise InvalidArgument(f"the certificate of a host or learner must have no further role, and has {ours}")
         grants = tuple(dict.fromkeys(Grant(each[2] or each[4], unquote_to_bytes(each[5] or "")) for each in found))
         check_grant_count("a certificate", grants)
-        return cls(found[0][1], grants, ANY_ID if found[0][3] == "any" else int(found[0][3] or NO_HOST))
+        return cls(found[0][1], grants, ANY_ID if found[0][3] == "any" else int(found[0][3] or NO_HOST), name)
 
     def uris(self) -> list[str]:
         """Return one URI name for each grant."""
@@ -77,7 +80,9 @@ class Principal(Grantee):
 
     @property
     def label(self) -> str:
-        return f"the certificate {self}"
+        if self.host:  # Its only grant has no prefix, and so is not listed again.
+            return f"the certificate {self}"
+        return f"the certificate {shown(self.name.encode(errors='replace'))}" if self.name else "this certificate"
 
     def serves(self, role: str, host: HostId) -> bool:
         """Returns whether the certificate is valid for this host or learner."""
@@ -110,6 +115,10 @@ class Principal(Grantee):
         else:
             self.check(right, _keys_of(request, slot_bytes, prefixes))
         return request
+
+    def check_watch(self, keys: KeyRange) -> None:
+        """Raise ``PermissionDenied`` if hosts would deny the polls of a watch of ``keys``."""
+        self.check(Right.READ, _divided([keys], sorted(set(self.prefixes[Right.READ]))))
 
     def _speaks_for_itself(self, request: requests.ClientRequest) -> bool:
         if isinstance(request, requests.AddressRequest):

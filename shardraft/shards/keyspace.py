@@ -28,6 +28,17 @@ RENEWAL_MARKER_SUFFIX: Final = b"~"
 """Follows the key of a claim in the key of its renewal marker (docs/protocol/locks.md)."""
 
 
+def lock_key_heads(key: bytes, prefixes: tuple[bytes, ...]) -> list[bytes]:
+    """Return how keys that resemble ``key`` begin, if they store a lock whose name or tag begins with a prefix."""
+    if key.startswith(LOCKS):
+        return [LOCKS + brace + prefix for prefix in prefixes for brace in (b"", b"{")]
+    if key.startswith(b"{"):  # With range partitioning a lock's name comes first.
+        name = key.partition(b"}")[0]
+        if name[1:].startswith(prefixes):
+            return [name + b"}" + LOCKS]
+    return []
+
+
 class Partitioning(IntEnum):
     """How user keys are converted to routing keys.
 

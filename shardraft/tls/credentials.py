@@ -73,7 +73,7 @@ class Certificate:
         """Convert the result of ``getpeercert``. Raises ``InvalidArgument`` if the certificate names no role."""
         names = decoded.get("subjectAltName", ())
         return cls(
-            Principal.named(name for kind, name in names if kind == "URI"),
+            Principal.named([name for kind, name in names if kind == "URI"], chain[0].common_name),
             chain[0].begins,
             min(member.ends for member in chain),
             tuple(name for kind, name in names if kind == "DNS"),
