@@ -25,7 +25,7 @@ from tests.eventually import eventually
 from tests.gateway.access import trusting
 from tests.gateway.calling import Caller, served
 
-EDGE = "shardraft://dev/read?prefix=config/ + shardraft://dev/write?prefix=services/edge/"
+EDGE = "the certificate edge may not write outside its prefix (write:services/edge/)"
 
 
 def named(*tails):
@@ -128,7 +128,7 @@ def test_an_edge_follows_its_configuration_and_registers_itself(cluster, admin, 
     ):
         with pytest.raises(PermissionDenied) as denial:
             call()
-        assert f"the certificate {EDGE} may not write outside its prefix (write:services/edge/)" in str(denial.value)
+        assert EDGE in str(denial.value)
     with pytest.raises(PermissionDenied, match=r"read outside its prefixes \(read:config/, write:services/edge/\)"):
         edge.get("services/billing/1")
     assert (admin.read("config/color").value, admin.read("config/color").ttl_seconds) == (b"red", None)
@@ -230,7 +230,7 @@ def test_the_tunnel_and_the_status_page_work_and_the_gateway_limits_its_callers(
         body = json.dumps({"operations": [check, put | {"value": "up"}]})
         assert call("POST", "/v1/batch", body, Content_Type="application/json").status == 200
         assert EDGE in call("PUT", "/v1/kv/services/billing/1", b"").problem(403)["detail"]
-        assert "prefix=services/ may not write" in root("PUT", "/v1/kv/config/color", b"").problem(403)["detail"]
+        assert "the certificate web may not write" in root("PUT", "/v1/kv/config/color", b"").problem(403)["detail"]
         with open_router(f"http://127.0.0.1:{plain.port}", certificates=certificates, timeout_seconds=60) as tunneled:
             tunneled.put("services/edge/3", tunneled.get("config/color"))
             with pytest.raises(PermissionDenied):
@@ -266,7 +266,7 @@ def test_a_denial_names_the_role_that_has_the_right(right, needed):
 def test_a_denial_names_the_missing_right_whatever_the_prefixes(cluster, prefixes):
     grants = [Grant("write", prefix) for prefix in prefixes]
     certificates = Authority(cluster.data_dir / "certificates").issue("odd", grants)
-    denial = r"the certificate shardraft://dev/write\S+ .*may not write outside"
+    denial = "the certificate odd may not write outside .* the key other"
     with connect(cluster, certificates) as router, pytest.raises(PermissionDenied, match=denial):
         router.put("other", b"")
 
@@ -274,7 +274,7 @@ def test_a_denial_names_the_missing_right_whatever_the_prefixes(cluster, prefixe
 def test_messages_abbreviate_many_grants_and_show_lists_them_all(tmp_path, capsys):
     grants = [Grant("write", b"%d%s/" % (number, b"x" * 400)) for number in range(GRANTS_MAX)]
     principal = Credentials(Authority.create(tmp_path, "prod").issue("many", grants)).certificate.principal
-    with pytest.raises(PermissionDenied, match=r"31 more.* may not write outside.*31 more") as denial:
+    with pytest.raises(PermissionDenied, match="may not write outside.*31 more.* the key other") as denial:
         principal.check(Right.WRITE, [b"other"])
     assert len(str(denial.value)) < TEXT_CHARACTERS_MAX
     assert run(["certificates", "show", str(tmp_path)]) == run(["certificates", "show", str(tmp_path), "--json"]) == 0

@@ -19,6 +19,7 @@ anyio, so that ``shardraft_router.blocking`` can run the same coroutines without
 - ``dialing``: chooses the address, tunnel and TLS session for an endpoint.
 - ``hello_wait``: how long an attempt to connect waits for a slow host.
 - ``cluster_choice``: puts stranded learners last when a new router chooses its cluster.
+- ``seed_check``: refuses reads and writes if the endpoints lead to a single host and to another cluster.
 - ``certificates``: reloads the certificate files, and finds connections to revoked hosts.
 - ``connecting``: name lookups and TCP connections on an event loop.
 - ``replica_cache``, ``replica_saver``: the cache file of an in-memory replica, and saving it in the background.
