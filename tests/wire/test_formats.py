@@ -61,7 +61,7 @@ def test_the_stored_shard_map_of_each_release_is_decoded(path: Path) -> None:
     assert FORMATS["shard_map"].decode(path.read_bytes()) == FORMATS["shard_map"].sample
 
 
-@pytest.mark.parametrize("release", ["0_1_0", "0_2_0"])
+@pytest.mark.parametrize("release", ["0_1_0", "0_2_0", "0_11_0"])
 def test_the_stored_machine_state_of_each_release_is_decoded(release: str) -> None:
     form = FORMATS["machine_state"]
     assert form.decode((GOLDEN / "older" / f"machine_state_{release}.bin").read_bytes()) == form.sample
