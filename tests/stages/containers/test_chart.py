@@ -131,7 +131,8 @@ def test_another_name_replaces_that_of_the_release_except_in_helms_records(value
 
 
 def test_every_pod_takes_limits_and_a_template_and_has_no_limits_by_default():
-    assert "limits" not in str(rendered(f"store {ALL_KINDS}"))
+    pods = filter(None, map(pod_of, rendered(f"store {ALL_KINDS}").values()))
+    assert [list(pod["spec"]["containers"][0]["resources"]) for pod in pods] == [["requests"]] * 5
     values = [
         f"{kind}.resources.limits.cpu=2,{kind}.podTemplate.spec.priorityClassName=high"
         for kind in ("hosts", "learners", "jobs")
