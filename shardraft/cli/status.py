@@ -65,24 +65,7 @@ def as_value(view: ClusterView) -> dict[str, Any]:
     """Return the hosts, shards and learners of ``view`` in the format of ``status --json``."""
     versions = _versions(view)
     return {
-        "hosts": [
-            {
-                "id": host.host,
-                "version": host.version,
-                "build": host.build or None,
-                "ready": host.readiness.ready,
-                "not_ready_reason": host.readiness.reason or None,
-                "founding_conflict": host.readiness.conflict or None,
-                "uptime_ms": host.uptime_ms,
-                "leads": sum(shard.leader == host.host for shard in view.shards),
-                "feature_level": host.level.known,
-                "has_flushed_session_limits": all(shard.has_flushed_session_limits for shard in host.shards),
-                "free_bytes": host.room.free_bytes,
-                "refuses": host.room.refused.name.lower() if host.room.refused else None,
-                "reason": host.room.reason or None,
-            }
-            for host in view.hosts
-        ],
+        "hosts": [_host_as_value(host, view) for host in view.hosts],
         "feature_level": {
             "in_use": view.level.in_use if view.hosts else None,
             "known": view.level.known if view.hosts else None,
@@ -123,6 +106,24 @@ def as_value(view: ClusterView) -> dict[str, Any]:
         "copies": copies_as_value(view.processes),
         "machine_losses_survived": machine_losses_survived(view),
         "unreachable": view.unreachable_as_value(),
+    }
+
+
+def _host_as_value(host: StatusReply, view: ClusterView) -> dict[str, Any]:
+    return {
+        "id": host.host,
+        "version": host.version,
+        "build": host.build or None,
+        "ready": host.readiness.ready,
+        "not_ready_reason": host.readiness.reason or None,
+        "founding_conflict": host.readiness.conflict or None,
+        "uptime_ms": host.uptime_ms,
+        "leads": sum(shard.leader == host.host for shard in view.shards),
+        "feature_level": host.level.known,
+        "has_flushed_session_limits": all(shard.has_flushed_session_limits for shard in host.shards),
+        "free_bytes": host.room.free_bytes,
+        "refuses": host.room.refused.name.lower() if host.room.refused else None,
+        "reason": host.room.reason or None,
     }
 
 
