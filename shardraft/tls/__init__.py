@@ -18,4 +18,5 @@ Start reading at ``session``. Authorization is in ``shardraft.access``.
 - ``authority``: creates a CA, and issues and revokes certificates.
 - ``kubernetes``: issues the certificates of a Helm release as Secrets.
 - ``key_directories``: creates directories for private keys, with a ``.gitignore``.
+- ``grants``: re-exports for pickles of version 0.11.0.
 """
