@@ -7,6 +7,7 @@ exception, such as ``KeyboardInterrupt``.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import threading
 from functools import partial
@@ -16,8 +17,15 @@ _LAST_CALL: Final = BaseException("stop", None)
 """Its ``args`` are those of the last callback in any thread. Few other built-in types store two arguments in place."""
 _THREAD: Final = threading.local()
 """Its ``start`` is the dictionary of the last collection that this thread has started."""
+_CALLBACKS: Final = (partial(BaseException.__init__, _LAST_CALL), partial(setattr, _THREAD))
 
-gc.callbacks.extend([partial(BaseException.__init__, _LAST_CALL), partial(setattr, _THREAD)])
+gc.callbacks.extend(_CALLBACKS)
+
+
+@atexit.register
+def _remove_callbacks() -> None:
+    """gevent's replacement of ``threading.local`` raises in the interpreter's last collection, which prints that."""
+    gc.callbacks[:] = [each for each in gc.callbacks if each not in _CALLBACKS]
 
 
 def running_collection() -> object | None:
