@@ -83,6 +83,30 @@ def test_an_edited_initial_value_applies_only_to_new_machines(cluster, base):
     assert Copy(Cluster(hosts=1), edited).state().rows == {"tea": 10, "milk": 1}
 
 
+def shelf(left):
+    class Shelf:
+        def __init__(self):
+            self.rows = dict(left)
+
+        @command
+        def take(self, name):
+            return self.rows.pop(name)
+
+        def snapshot(self):
+            return self.rows
+
+        def restore(self, data):
+            self.rows = data
+
+    return Shelf
+
+
+@pytest.mark.parametrize("first", [{}, {"tea": 3}, {"tea": 3, "milk": 1, "rice": 2}])
+def test_edited_entries_of_a_saved_dictionary_apply_only_to_new_machines(cluster, first):
+    Copy(cluster, shelf(first))
+    assert Copy(cluster, shelf({"tea": 3, "milk": 1})).state().rows == first
+
+
 @pytest.mark.parametrize("size", [CHUNK_BYTES - 100, CHUNK_BYTES])
 def test_a_larger_initial_state_than_a_chunk_is_stored_before_the_first_command(cluster, size):
     copy = Copy(cluster, stock({"tea": 3, "text": "x" * size}))
