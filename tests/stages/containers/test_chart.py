@@ -9,6 +9,7 @@ import subprocess
 import sys
 from argparse import Namespace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import yaml
@@ -24,8 +25,10 @@ HOOK_OPTIONS |= {"settings": "", "stops_no_host": False, "refusal_if_new": ""}
 
 
 def run(command):
-    path = {"PATH": ENVIRONMENT["PATH"]}
-    return subprocess.run(command.split(), cwd=EXAMPLES, env=path, capture_output=True, text=True, check=False)
+    # Without a home directory, Helm would cache a server's answers among the examples.
+    with TemporaryDirectory() as home:
+        env = {"PATH": ENVIRONMENT["PATH"], "HOME": home}
+        return subprocess.run(command.split(), cwd=EXAMPLES, env=env, capture_output=True, text=True, check=False)
 
 
 def rendered(arguments, chart="chart"):
