@@ -96,6 +96,16 @@ def test_an_upgraded_learner_serves_its_reads_but_does_not_speak_for_the_hosts()
     assert seen.cluster.batches == []
 
 
+def test_an_upgraded_learner_still_serves_its_reads_after_the_router_has_met_a_host():
+    seen = World(UpgradedLearnerCluster(HELD), endpoints=[learner_at(101)])
+    put = seen.put(b"a")
+    seen.settle()
+    assert isinstance(put.error, Unimplemented)
+    stale = seen.read(b"a", stale=True)
+    seen.settle()
+    assert (stale.done, stale.error) == (True, None)
+
+
 def test_a_call_is_retried_if_its_status_request_is_lost():
     seen = World(LowCluster(RISEN)).ready()
     seen.lose = lambda endpoint, request: isinstance(request, StatusRequest)

@@ -50,6 +50,8 @@ class LevelCheck:
     def __init__(self, links: Links, exchange: Exchange) -> None:
         self.has_passed = False
         """Whether requests may be sent without a check."""
+        self.approved: set[int] = set()
+        """The ids of the requests in the exchange's output whose own host has just reported a sufficient level."""
         self._is_certain = False
         """Whether the voter hosts are known to use ``LEVEL_MIN``. It stays True, because a level never falls."""
         self._has_met_voter = False
@@ -69,12 +71,14 @@ class LevelCheck:
         """Replace the reads and writes in the exchange's output with one status request to each of their hosts."""
         exchange = self._exchange
         requests, exchange.requests = exchange.requests, []
+        approved, self.approved = self.approved, set()
         attempts: dict[str, LevelAttempt] = {}
         for endpoint, request in requests:
             link = self._links.at(endpoint)
             attempt = link.pending.get(request.request_id)
             # Polls for changes are the same at every level, and a host call is administration.
-            if attempt is None or isinstance(attempt, HostAttempt) or isinstance(request, (MapRequest, ChangesRequest)):
+            is_exempt = isinstance(attempt, HostAttempt) or isinstance(request, (MapRequest, ChangesRequest))
+            if attempt is None or is_exempt or request.request_id in approved:
                 exchange.requests.append((endpoint, request))
                 continue
             if endpoint not in attempts:
@@ -106,6 +110,7 @@ class LevelAttempt:
             if request.request_id not in link.pending:
                 continue
             if error is None:
+                self._check.approved.add(request.request_id)
                 self._exchange.requests.append((link.endpoint, request))
             else:
                 link.pending.pop(request.request_id).answered(link, ErrorReply(request.request_id, error), now_us)
