@@ -116,6 +116,18 @@ def test_the_limits_on_sessions_may_change_once_they_are_flushed(site, released)
     assert site.chart_refusal(SESSIONS) == ""
 
 
+def test_a_host_that_is_down_does_not_prevent_the_rollback_of_a_limit_on_sessions(site):
+    up = {"id": 1, "replicas": 1, "state": "active", "free_bytes": 1, "has_flushed_session_limits": True}
+    down = {"id": 2, "replicas": 1, "state": "active", "free_bytes": None}
+    status = {"hosts": [up], "unreachable": [], "feature_level": {"in_use": LEVEL_MIN}}
+    site.hook["shardraft"] = {"status": status, "hosts": {"hosts": [up, down]}}.get
+    site.installed_settings.write_text(SESSIONS)
+    assert "host 2 has not confirmed" in site.chart_refusal(replicas=2)
+    assert site.chart_refusal(step="before_rollback", replicas=2) == ""
+    up["has_flushed_session_limits"] = False
+    assert "host 1 has not confirmed" in site.chart_refusal(step="before_rollback", replicas=2)
+
+
 def test_the_chart_never_rolls_the_lease(site):
     site.start(None)
     assert "lease_ms would change from 0 to 400" in site.chart_refusal(LEASE)
