@@ -37,7 +37,10 @@ export function openLocks({ prefix }) {
 async function search(prefix, closed) {
   const startedAt = Date.now();
   const signal = AbortSignal.any([closed, AbortSignal.timeout(SEARCH_SECONDS_MAX * 1000)]);
-  const found = await getJson(`api/locks?prefix=${percentEncode(prefix)}`, signal);
+  const found = await getJson(`api/locks?prefix=${percentEncode(prefix)}`, signal).catch((error) => {
+    if (closed.aborted || !signal.aborted) throw error;
+    return { locks: [], is_complete: false }; // After an error, the poller would repeat this long search at once.
+  });
   return { ...found, listSeconds: (Date.now() - startedAt) / 1000 };
 }
 
