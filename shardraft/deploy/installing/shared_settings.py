@@ -66,7 +66,8 @@ def check_session_limits(changes: Mapping[str, str], find_unflushed: Callable[[]
             f"{', '.join(changed)}, but process {unflushed[0]} has not confirmed that it has flushed the replicated "
             "limits on sessions, so replicas could differ. Nothing was stopped. Keep the former value until all "
             "machines are up and upgraded. Then run shardraft level --release and shardraft compact, and change it "
-            "(docs/operate/change-cluster.md#raising-the-limit-on-sessions)"
+            "(docs/operate/change-cluster.md#raising-the-limit-on-sessions). To undo a change while a machine is down, "
+            "add --force"
         )
 
 
