@@ -126,7 +126,8 @@ def test_the_router_reaches_only_the_packages_that_a_client_needs() -> None:
     assert "shardraft_router.core.core" in reached
     packages = {rules.package_of(name) for name in reached if name in MODULES}
     base = {"", "types", "levels", "errors", "config", "octets", "reporting", "text_files", "platform", "tunnel"}
-    assert packages <= base | {"shards", "kv", "requests", "placement", "admin", "wire", "tls", "router", "router.core"}
+    clients = {"shards", "kv", "requests", "placement", "admin", "wire", "access", "tls", "router", "router.core"}
+    assert packages <= base | clients
     assert "lmdb" not in reached
     assert "shardraft.tls.authority" not in reached
 

@@ -50,7 +50,8 @@ class SeedCheck:
         if not self._deadline_us and len(shard_map.hosts) > 1:
             return self._pass(requests)
         if not self._choice.conflict:
-            members = {*core.listed_endpoints, *[each.endpoint for each in (*shard_map.hosts, *core.learners)]}
+            members = {*core.listed_endpoints, *[host.endpoint for host in shard_map.hosts]}
+            members.update([learner.endpoint for learner in core.learners])
             if self._choice.awaited <= members or 0 < self._deadline_us <= now_us:
                 return self._pass(requests)
         self._withheld += [each for each in requests if _uses_keys(each[1])]
