@@ -208,6 +208,14 @@ def test_the_marker_key_of_the_manual_applies_each_write_once(call: Caller) -> N
     assert call("GET", "/v1/kv/once").body == b"30"
 
 
+def test_the_counter_of_the_manual_keeps_its_ttl(call: Caller) -> None:
+    call("PUT", "/v1/kv/expiring?ttl=3600", b"1")
+    script = retry_recipes(call) + 'await addOnce("expiring", 1);'
+    subprocess.run([RECENT_NODE, "--input-type=module", "--eval", script], check=True)
+    (item,) = call("GET", "/v1/kv?prefix=expiring").json["items"]
+    assert (item["value"], item["ttl_seconds"] > 0) == ("2", True)
+
+
 def test_the_registration_of_the_manual_returns_after_it_is_lost(call: Caller, tmp_path: Path) -> None:
     script = retry_recipes(call)
     script += """
