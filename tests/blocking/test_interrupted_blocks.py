@@ -3,6 +3,7 @@
 import gc
 import signal
 import sys
+import threading
 from contextlib import ExitStack
 from itertools import count, product
 
@@ -138,6 +139,23 @@ def test_a_lock_is_released_with_a_warning_although_its_lease_is_kept(router, ri
     with rival.lock("kept", wait_seconds=60) as successor:
         assert (successor.fencing > lease.fencing, lease.seconds_left) == (True, 0)
     eventually(lambda: "its with block was interrupted" in caplog.text)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("finalizers_may_be_struck")
+def test_a_lock_is_released_although_further_exceptions_interrupt_each_cleanup(router, rival, monkeypatch):
+    lease = router.lock("struck again", ttl_seconds=3)
+    abandon = lease._abandon
+
+    def abandon_unless_struck():
+        if threading.current_thread() is threading.main_thread() and not SIGNALS.held_by_caller:
+            raise TimeLimit
+        abandon()
+
+    monkeypatch.setattr(lease, "_abandon", abandon_unless_struck)
+    assert isinstance(run_with(strike_at_exit, in_statement, lease), TimeLimit)
+    with rival.lock("struck again", wait_seconds=60) as successor:
+        assert successor.fencing > lease.fencing
 
 
 def test_a_replica_can_be_entered_again_at_once(router):

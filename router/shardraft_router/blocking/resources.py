@@ -35,13 +35,13 @@ class _StatementExit(partial[None]):
     """
 
     thread: int | None = None
+    fallback: object = None
+    """Has the driver clean up if a further exception interrupts the finalizer."""
 
     @unless_finalizing
     def __del__(self) -> None:
-        resource = self.args[0]
-        # The statement's ``__enter__`` may have failed, while another thread is inside the block.
-        if resource._entered_by is not None and resource._entered_by == self.thread:
-            resource._abandon()
+        self.args[0]._end_statement(self.thread)
+        self.fallback = None
 
 
 class _ExitMethod:
@@ -63,6 +63,7 @@ class _ExitMethod:
             return resource._leave
         bound = _StatementExit(Resource._leave, resource)
         bound.thread = thread
+        bound.fallback = resource._entry()[0].call_when_freed(bound, partial(resource._end_statement, thread))
         return bound
 
 
@@ -107,6 +108,11 @@ class Resource:
             self._abandon()
             raise
         self._entered_by = None
+
+    def _end_statement(self, thread: int | None) -> None:
+        # The statement's ``__enter__`` may have failed, while another thread is inside the block.
+        if self._entered_by is not None and self._entered_by == thread:
+            self._abandon()
 
     def _abandon(self) -> None:
         self._close_soon()
