@@ -15,6 +15,8 @@ _TTL_NAME: Final = re.compile(r"ttl(?!e|ing)|time_?to_?live")
 """Matches within a normalized name, such as ``ttl_ms`` or ``cachettl``, but not in words such as ``settled``."""
 _EXPIRY_NAME: Final = re.compile(r"expir(es?|y|ation)(_?(in|after))?(_?(m?s|secs?|seconds))?")
 """Such a field counts only if it holds a number. A date in it is ordinary data, such as the end of a contract."""
+_OTHER_UNIT: Final = re.compile(r"(ms|millis|milliseconds|mins?|minutes|hours|days)$")
+"""Matches the end of a name whose field does not hold seconds, and so must not be passed to ``--ttl-field``."""
 _NUMBER: Final = re.compile(r"\d+(\.\d+)?")
 _NO_TTL: Final = re.compile(r"|none|null|false|(0|-1)(\.0+)?")
 
@@ -33,10 +35,10 @@ def with_checked_ttl(
     if reading.ttl_field in written:
         return record
     name = shlex.quote(shown(written[suspect][:60].encode(errors="replace")))
-    reason = (
-        f"its field {name} may be a TTL, which the import would drop: pass --ttl-field {name} if it holds the "
-        "remaining seconds, or --ttl-field none to ignore it"
-    )
+    remedy = f"pass --ttl-field {name} if it holds the remaining seconds"
+    if _OTHER_UNIT.search(suspect):
+        remedy = "convert it to a field ttl_seconds"
+    reason = f"its field {name} may be a TTL, which the import would drop: {remedy}, or pass --ttl-field none"
     return Record(record.key, InvalidArgument(reason))
 
 

@@ -80,6 +80,13 @@ def test_fields_that_only_resemble_a_ttl_are_skipped(router, shardraft, kind, fi
     assert stored(router) == {"a": None}
 
 
+def test_a_ttl_in_milliseconds_must_be_converted(router, shardraft):
+    error = shardraft("import", as_file("a.csv", [{"key": "a", "value": "v", "ttl_ms": 7_200_000}]), code=2).err
+    assert ("convert it to a field ttl_seconds" in error, "--ttl-field ttl_ms" in error) == (True, False)
+    shardraft("import", as_file("a.csv", [{"key": "a", "value": "v", "ttl_ms": 7_200_000, "ttl_seconds": 7200}]))
+    assert stored(router) == {"a": 2}
+
+
 def test_a_misspelled_ttl_field_is_refused(router, shardraft):
     file = as_file("a.csv", [{"key": "a", "value": "v", "lifetime": 3600}])
     assert "no column lifetme" in shardraft("import", file, "--ttl-field", "lifetme", code=2).err
