@@ -14,7 +14,10 @@ from tests.blocking.each_client import on_each_client, transact
 KEYS = dict.fromkeys([b"tenants/1/name", b"tenants/10/name", b"tenants/2/name"], b"0")
 
 
-@pytest.mark.parametrize("prefix", ["tenants/1", "a", "users/zoë", "users/zoe\u0308", "都市/東京", "a b", "a.machine"])
+@pytest.mark.parametrize(
+    "prefix",
+    ["tenants/1", "a", "users/zoë", "users/zoe\u0308", "都市/東京", "a b", "a\u00a0b", "a\u200cb", "a.machine"],
+)
 def test_text_that_ends_in_a_letter_or_digit_is_partial(prefix):
     assert is_partial(prefix.encode())
 
