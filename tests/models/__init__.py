@@ -1,0 +1,1 @@
+"""Small executable models of protocols, which share no code with the product."""
