@@ -274,7 +274,7 @@ def test_a_denial_names_the_missing_right_whatever_the_prefixes(cluster, prefixe
 def test_messages_abbreviate_many_grants_and_show_lists_them_all(tmp_path, capsys):
     grants = [Grant("write", b"%d%s/" % (number, b"x" * 400)) for number in range(GRANTS_MAX)]
     principal = Credentials(Authority.create(tmp_path, "prod").issue("many", grants)).certificate.principal
-    with pytest.raises(PermissionDenied, match="may not write outside.*31 more.* the key other") as denial:
+    with pytest.raises(PermissionDenied, match=r"may not write outside.*31 more.* the key other") as denial:
         principal.check(Right.WRITE, [b"other"])
     assert len(str(denial.value)) < TEXT_CHARACTERS_MAX
     assert run(["certificates", "show", str(tmp_path)]) == run(["certificates", "show", str(tmp_path), "--json"]) == 0
