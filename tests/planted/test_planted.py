@@ -130,7 +130,7 @@ KNOWN = {
         "round-three-without-earlier-writes",
         "round-three-ignores-read-keys",
         "repair-ignores-holds",
-        "marks-ignore-deletions",
+        "summary-ignores-deletions",
         "revisions-remembered-too-late",
         "count-never-repaired",
     ),

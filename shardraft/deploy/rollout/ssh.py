@@ -43,7 +43,7 @@ class Upload:
 
     def send(self, files: Mapping[Path, bytes]) -> None:
         """Create the directory with ``files``, and delete this login's uploads from interrupted rollouts."""
-        script = (resources.files("shardraft.deploy.rollout.steps") / _SCRIPT).read_bytes()
+        script = (resources.files("shardraft.deploy.rollout") / _SCRIPT).read_bytes()
         # As one inner archive, the files are complete or missing even while the directory is being deleted.
         data = _archive({Path(_SCRIPT): script, Path("files.tar"): _archive(files)})
         command = (

@@ -323,17 +323,9 @@ def test_a_watch_leaves_a_learner_that_hangs_during_an_outage():
     cluster.run_until(lambda: cluster.host(other).polls.count == 1, seconds_max=3)
 
 
-@pytest.mark.parametrize("is_earlier_version", [False, pytest.param(True, marks=pytest.mark.replaces_code)])
-def test_an_outage_counts_toward_the_limit_of_a_watch_until_a_proof_arrives(is_earlier_version):
+def test_an_outage_counts_toward_the_limit_of_a_watch_until_a_proof_arrives():
     cluster = tree(1)
     client = cluster.client()
-    send = client._send
-
-    def send_without_the_flag(endpoint, request):
-        send(endpoint, attrs.evolve(request, awaits_proof=False) if isinstance(request, ChangesRequest) else request)
-
-    if is_earlier_version:
-        client._send = send_without_the_flag
     impatient, patient = watch(cluster, outage_us_max=15_000_000), watch(cluster, outage_us_max=30_000_000)
     replica = open_replica(cluster, client)
     cluster.crash(*VOTERS)

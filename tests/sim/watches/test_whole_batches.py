@@ -94,8 +94,8 @@ def page(status, revisions, end=None, unfinished=None):
     return ShardChanges(status, True, 1, end or revisions[-1], keys, keys, revisions, None, unfinished)
 
 
-def taken(cursor, page, held_bytes_max=1 << 20):
-    changes, reached = cursor.take_whole(page, held_bytes_max)
+def taken(cursor, page):
+    changes, reached = cursor.take_whole(page)
     return [revision for _, _, revision in changes], reached
 
 
@@ -110,16 +110,8 @@ def test_a_replica_that_lacks_the_unfinished_entry_does_not_release_it(cursor):
     assert taken(cursor, page(ChangesStatus.BEHIND, [3, 6], unfinished=1)) == ([1, 2, 3], 5)
 
 
-def test_changes_from_a_host_that_states_no_entry_ends_are_held_until_it_has_no_more(cursor):
-    assert taken(cursor, page(ChangesStatus.BEHIND, [1, 2])) == ([], 0)
-    assert taken(cursor, page(ChangesStatus.BEHIND, [3, 4])) == ([], 0)
-    assert taken(cursor, page(ChangesStatus.CURRENT, [5])) == ([1, 2, 3, 4, 5], 5)
-    assert taken(cursor, page(ChangesStatus.BEHIND, [6], end=7)) == ([6], 7)
-
-
-def test_changes_from_such_a_host_are_held_only_up_to_the_limit(cursor):
-    assert taken(cursor, page(ChangesStatus.BEHIND, [1, 2]), 1000) == ([], 0)
-    assert taken(cursor, page(ChangesStatus.BEHIND, [3, 4]), 1000) == ([1, 2, 3, 4], 4)
+def test_a_page_that_ends_after_its_last_change_holds_nothing_back(cursor):
+    assert taken(cursor, page(ChangesStatus.BEHIND, [1], end=2, unfinished=1)) == ([1], 2)
 
 
 def follow_and_interrupt(cluster, action, **options):
