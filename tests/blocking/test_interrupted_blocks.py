@@ -80,14 +80,20 @@ class Strike:
 
 def run_with(trace, block, resource):
     """Return the exception that ends ``block``, or None."""
-    try:
-        sys.settrace(trace)
-        block(resource)
-    except TimeLimit as error:
-        return error
-    finally:
-        sys.settrace(None)
-    return None
+
+    # A trace function can raise where no signal handler runs, and so leave ``sys.exception()`` set. A generator has its
+    # own such state, which therefore does not reach later tests.
+    def run():
+        try:
+            sys.settrace(trace)
+            block(resource)
+        except TimeLimit as error:
+            sys.settrace(None)
+            yield error
+        finally:
+            sys.settrace(None)
+
+    return next(run(), None)
 
 
 def is_idle(router):
