@@ -1,6 +1,7 @@
 """What a state machine does with an entry depends on the replicated limits, and not on its host's settings."""
 
 import attrs
+import pytest
 
 from shardraft.config import Limits
 from shardraft.kv.commands import BatchResult, Refusal
@@ -25,6 +26,7 @@ def apply(machine, batch, time_us=0):
     return machine.apply_batch(machine.last_applied + 1, 1, time_us, 0, batch)
 
 
+@pytest.mark.replaces_code
 def test_no_setting_changes_an_outcome():
     lowest = object.__new__(Limits)  # The constructor would reject these values.
     for field in attrs.fields(Limits):

@@ -21,13 +21,13 @@ from shardraft.raft.messages import Heartbeat
 from shardraft.requests import (
     ClientRequest,
     Consistency,
-    MapRequest,
     ReadReply,
     ScanRequest,
     StatusReply,
     StatusRequest,
     WriteReply,
 )
+from shardraft.requests.placement import HostReportRequest
 from shardraft.types import HostId
 from shardraft.wire.client import encode_request
 from shardraft.wire.peer import encode_peer_frame
@@ -60,7 +60,7 @@ def unknown_request() -> bytes:
 
     The tag is found as the only byte in which two requests without fields differ.
     """
-    known, other = encode_request(MapRequest(7)), encode_request(StatusRequest(7))
+    known, other = encode_request(HostReportRequest(7)), encode_request(StatusRequest(7))
     (offset,) = [offset for offset in range(len(known)) if known[offset] != other[offset]]
     return known[:offset] + b"\x63" + known[offset + 1 :]
 

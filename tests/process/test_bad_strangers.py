@@ -128,7 +128,7 @@ def test_a_client_needs_only_the_lowest_level_of_clients(attacked: ProcessCluste
         assert client.send_hello(Hello(role=Role.CLIENT, feature_level=CLIENT_LEVEL_MIN)).error is None
     with WireClient(attacked.endpoints[HOST]) as client:
         error = client.send_hello(Hello(role=Role.CLIENT, feature_level=CLIENT_LEVEL_MIN - 1)).error
-        assert "too old for this cluster: upgrade shardraft" in error.text
+        assert "too old: upgrade shardraft" in error.text
 
 
 def test_connections_above_the_limit_are_rejected(attacked: ProcessCluster) -> None:

@@ -11,8 +11,8 @@ pytestmark = pytest.mark.slow
 
 INSTALL = """
 import contextlib, os, pathlib, sys
-from shardraft.deploy.installing.install import Installation, InstallOptions
-from shardraft.deploy.installing.system import Account, System, UnitState
+from shardraft.deploy.install import Installation, InstallOptions
+from shardraft.deploy.system import Account, System, UnitState
 
 directory, root = map(pathlib.Path, sys.argv[1:])
 
