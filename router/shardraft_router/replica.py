@@ -83,7 +83,10 @@ class Replica:
         bytes_max: int,
         timeout_seconds: Duration | None,
         cache_file: str | os.PathLike[str] | None = None,
+        *,
+        is_whole: bool = True,
     ) -> None:
+        self._is_whole = is_whole
         self._prefix = encode_key(prefix, "prefix")
         self._policy = Bounded(age_seconds_max) if policy is None else policy
         self._age_us_max = _age_to_maintain(age_seconds_max, self._policy)
@@ -218,7 +221,7 @@ class Replica:
                 driver.log(logging.ERROR, "%s has stopped%s: %s", local.label, until, local.error)
 
         freshness = consistency_of(self._policy, driver.core)
-        options = ReplicaOptions(self._prefix, freshness, self._age_us_max, self._bytes_max, timeout_us)
+        options = ReplicaOptions(self._prefix, freshness, self._age_us_max, self._bytes_max, timeout_us, self._is_whole)
         local = driver.core.open_replica(options, on_change)
         self._router, self._driver, self._changed, self._local = router, driver, changed, local
         self._cached = self._inherited = self._saver = None

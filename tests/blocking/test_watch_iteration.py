@@ -93,3 +93,16 @@ router.close()
 
 def test_a_forked_child_gets_an_error_and_none_of_its_parents_rows(cluster):
     assert run_program(cluster, FORKING_IN_A_SCAN).split() == ["True", "4"] * 2
+
+
+def test_take_with_a_timeout_waits_for_changes(router):
+    with router.watch(prefix="{waits}/") as changes, ThreadPoolExecutor(1) as pool:
+        assert changes.take(timeout_seconds=0.01) == changes.take(timeout_seconds=-1) == []
+        taken = pool.submit(changes.take, timeout_seconds=None)
+        keys = write(router, b"{waits}/", 3)
+        assert [change.key for change in taken.result(60)] == keys
+        with pytest.raises(TypeError, match="timeout_seconds"):
+            changes.take(timeout_seconds="soon")
+        taken = pool.submit(changes.take, timeout_seconds=None)
+        changes.close()
+        assert taken.result(60) == []
