@@ -231,7 +231,8 @@ def test_a_delayed_answer_to_resolve_counts_as_a_passed_check_only_if_the_part_i
     coordinator = cluster.leader_of(1).host.transactions._leaders[1].coordinator
     (progress,) = coordinator.open.values()
     assert (progress.is_in_doubt, progress.waiting_for) == (False, 3)
-    coordinator.vote(3, Vote(progress.number, status), cluster.now_us)
+    lock_point = ((cluster.leader_of(3).host.voters[3].machine.key_range.start, 1),)
+    coordinator.vote(3, Vote(progress.number, status, lock_point=lock_point), cluster.now_us)
     assert progress.prepared == (3 if status is Status.APPLIED else 2)
 
 

@@ -42,8 +42,9 @@ def scenario_also_unstaged(function, shards=2):
     def run(seed):
         initialize = Begin.__init__
 
-        def unstaged(step, batch, shards, kind):
-            initialize(step, batch, shards, kind if kind is TransactionKind.READ else TransactionKind.UNSTAGED)
+        def unstaged(step, batch, shards, kind, has_lock_point):
+            kind = kind if kind is TransactionKind.READ else TransactionKind.UNSTAGED
+            initialize(step, batch, shards, kind, has_lock_point)
 
         with patch.object(Begin, "__init__", unstaged):
             SCENARIOS[function.__name__](seed)
