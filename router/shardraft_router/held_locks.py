@@ -16,7 +16,6 @@ from shardraft_router.core.locks.queries import Contender
 from shardraft_router.core.scans.cursors import ScanItem
 from shardraft_router.router import Router
 from shardraft_router.runtime.claim_clients import with_client_names
-from shardraft_router.values import LINEARIZABLE_BY_KEY
 
 _ONLY_A_TAG: Final = re.compile(rb"\A\{([^{}]+)\}\Z")
 
@@ -69,7 +68,7 @@ async def _scan(
     async with router.scan(
         prefix=LOCKS + prefix if is_hashed else prefix,
         keys_only=not is_hashed,
-        policy=LINEARIZABLE_BY_KEY,
+        whole=False,
         timeout_seconds=timeout_seconds,
     ) as scan:
         async for item in scan.items():
@@ -89,7 +88,7 @@ async def _scan(
                 holders[name] = attrs.evolve(item, value=item.value[:HOLDER_NAME_BYTES_MAX])
             count += 1
     unread = [] if is_hashed else [each.key for each in holders.values()]
-    values = await router.get_many(unread, LINEARIZABLE_BY_KEY, timeout_seconds=timeout_seconds)
+    values = await router.get_many(unread, whole=False, timeout_seconds=timeout_seconds)
     locks = {}
     for name, claim in holders.items():
         holder = Contender(values.get(claim.key, claim.value)[:HOLDER_NAME_BYTES_MAX], claim.revision, claim.key)

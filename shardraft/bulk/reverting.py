@@ -241,7 +241,7 @@ class Revert:
         self._database.execute("INSERT OR IGNORE INTO dropped VALUES (?, ?)", (key, is_conflict))
 
     def _scan(self, keys: KeyRange, advance: Advance, *, keys_only: bool) -> Iterator[ScanItem]:
-        for item in self._router.scan(start=keys.start, end=keys.end or None, keys_only=keys_only).items():
+        for item in self._router.scan(start=keys.start, end=keys.end or None, keys_only=keys_only, whole=False).items():
             advance(len(item.key) + len(item.value))
             yield item
 

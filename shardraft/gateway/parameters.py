@@ -117,6 +117,12 @@ CHILDREN_LIMIT: Final = attrs.evolve(LIMIT, description="The maximum number of c
 CURSOR: Final = Parameter("cursor", _OPAQUE, "Continue after the page that returned this cursor.")
 KEYS_ONLY: Final = Parameter("keys_only", _FLAG, "Leave the values out.")
 REVERSE: Final = Parameter("reverse", _FLAG, "List in descending order. `start` remains the lower bound.")
+WHOLE: Final = Parameter(
+    "whole",
+    _FLAG,
+    "By default, each response shows a transaction completely or not at all, or else is 503 `not_whole`. With `false`, "
+    "it may show part of a transaction.",
+)
 TOKEN: Final = Parameter("token", _OPAQUE, "Resume after the event with this id.")
 LAST_EVENT: Final = Parameter(
     "Last-Event-ID", _OPAQUE, "The same as `token`, and takes precedence over it.", is_header=True

@@ -16,7 +16,6 @@ from key_value.aio.stores.base import (
 
 from shardraft_router import TEXT, open_router
 from shardraft_router.adapters.common import parse_url, segment
-from shardraft_router.values import LINEARIZABLE_BY_KEY
 
 
 class ShardraftStore(BaseDestroyStore, BaseDestroyCollectionStore, BaseEnumerateKeysStore, BaseContextManagerStore):
@@ -39,7 +38,7 @@ class ShardraftStore(BaseDestroyStore, BaseDestroyCollectionStore, BaseEnumerate
 
     async def _get_managed_entries(self, *, collection: str, keys: Sequence[str]) -> list[ManagedEntry | None]:
         names = [_name(collection, key) for key in keys]
-        found = await self._bucket.get_many(names, LINEARIZABLE_BY_KEY)
+        found = await self._bucket.get_many(names, whole=False)
         return [self._load(found.get(name)) for name in names]
 
     async def _put_managed_entry(self, *, collection: str, key: str, managed_entry: ManagedEntry) -> None:
@@ -73,9 +72,7 @@ class ShardraftStore(BaseDestroyStore, BaseDestroyCollectionStore, BaseEnumerate
 
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
         # Read each original key from its value, because a long key is stored under its hash.
-        entries = self._bucket.scan(
-            prefix=_name(collection, ""), limit=limit, ordered=False, policy=LINEARIZABLE_BY_KEY
-        )
+        entries = self._bucket.scan(prefix=_name(collection, ""), limit=limit, ordered=False, whole=False)
         return [json.loads(text)["key"] async for _, text in entries]
 
     async def _delete_collection(self, *, collection: str) -> bool:

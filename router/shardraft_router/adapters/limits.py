@@ -16,7 +16,6 @@ from limits.storage.base import TimestampedSlidingWindow
 
 from shardraft_router.adapters.common import parse_url, segment, shared_router
 from shardraft_router.blocking import BucketTransaction, Conflict, InvalidArgument, ShardraftError
-from shardraft_router.values import LINEARIZABLE_BY_KEY
 
 MOVING_WINDOW_STEPS: Final = 500
 """The number of equal time intervals into which a moving window is divided.
@@ -54,9 +53,7 @@ class ShardraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport
     def check(self) -> bool:
         """Whether every shard has a leader that answers."""
         try:
-            self._bucket.scan_page(
-                prefix="#", limit=1, policy=LINEARIZABLE_BY_KEY, timeout_seconds=CHECK_TIMEOUT_SECONDS
-            )
+            self._bucket.scan_page(prefix="#", limit=1, whole=False, timeout_seconds=CHECK_TIMEOUT_SECONDS)
         except ShardraftError:
             return False
         return True
@@ -127,7 +124,7 @@ class ShardraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport
 
     def _sliding_window(self, key: str, expiry: int, now: float) -> tuple[int, float, int, float]:
         names = self.sliding_window_keys(segment(key), expiry, now)
-        found = self._bucket.get_many(names, LINEARIZABLE_BY_KEY)
+        found = self._bucket.get_many(names, whole=False)
         previous, current = (max(0, found.get(name, 0)) for name in names)
         left = expiry - now % expiry
         return previous, left if previous else 0.0, current, left + expiry

@@ -85,14 +85,17 @@ def print_warnings(warnings: ImportWarnings) -> None:
 def open_items(
     backup: Backup | None, prefix: bytes, options: Mapping[str, Any], *, stale: bool
 ) -> Iterator[Iterator[Item]]:
-    """Yield the items under ``prefix`` in storage order, from ``backup`` or else the cluster of ``target_options``."""
+    """Yield the items under ``prefix`` in storage order, from ``backup`` or else the cluster of ``target_options``.
+
+    Those of a cluster may have part of a transaction.
+    """
     if backup is not None:
         yield backup.items(prefix)
         return
     from shardraft_router import Linearizable, Stale
 
     with blocking_router(target_of(options["endpoints"], options["timeout_seconds"])) as router:
-        scan = router.scan(prefix=prefix, ordered=False, policy=Stale() if stale else Linearizable())
+        scan = router.scan(prefix=prefix, ordered=False, policy=Stale() if stale else Linearizable(), whole=False)
         yield ((item.key, item.value, item.ttl_seconds) for item in scan.items())
 
 

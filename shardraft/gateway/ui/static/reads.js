@@ -4,8 +4,11 @@ import { getJson } from "./api.js";
 import { html, notice } from "./dom.js";
 
 /** A short timeout notices an outage soon. A request that is merely slow, such as a large folder, is repeated without. */
-export const getKeys = (url) =>
-  getJson(`${url}&timeout=3`).catch((error) => (error.code === "request_timeout" ? getJson(url) : Promise.reject(error)));
+export function getKeys(path) {
+  const url = `${path}&whole=false`; // The page must also show keys while a transaction is stuck.
+  const retry = (error) => (error.code === "request_timeout" ? getJson(url) : Promise.reject(error));
+  return getJson(`${url}&timeout=3`).catch(retry);
+}
 
 /** Calls `load` with the parameter of a read policy. The result has `staleReason` if only a stale read succeeded. */
 export async function loadCurrentOrStale(load) {
