@@ -6,6 +6,7 @@ import base64
 import json
 import signal
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
@@ -16,7 +17,7 @@ from shardraft.cli.common.output import standard_output
 from shardraft.cli.common.parameters import bytes_of, json_flag
 from shardraft.cli.common.selecting import single_option
 from shardraft.cli.common.target import blocking_router, target_of, target_options
-from shardraft.cli.data import at_least_option, base64_option, max_age_option, policy_of, stale_option
+from shardraft.cli.data import at_least_option, base64_option, max_age_option, policy_of, stale_option, whole_option
 from shardraft.errors import Unavailable
 from shardraft.reporting import shown
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 @stale_option
 @max_age_option
 @at_least_option
+@whole_option
 @click.option("--token", metavar="TOKEN", help="Resume an earlier watch of the same keys.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Stop after this many changes.")
 @click.option(
@@ -50,6 +52,7 @@ def watch_command(
     stale: bool,
     max_age: float | None,
     at_least: str | None,
+    whole: bool,
     token: str | None,
     limit: int | None,
     outage: float | None,
@@ -63,6 +66,9 @@ def watch_command(
     Runs until Ctrl-C or SIGTERM, and then prints the token that resumes it on standard error.
 
     --stale, --max-age and --at-least apply to the keys that --follow prints first.
+
+    Changes arrive in groups that have all of a transaction or none. With --json, "more" is false in the last
+    record of each group.
     """
     if key is not None and prefix:
         raise click.UsageError("give either a PREFIX or --key")
@@ -78,41 +84,58 @@ def watch_command(
     only = None if key is None else bytes_of(key, is_base64=is_base64)
     with blocking_router(target_of(endpoints, timeout_seconds)) as router:
         if follow:
-            changes = router.follow(prefix=head, key=only, policy=policy, outage_seconds_max=outage or None)
+            changes = router.follow(
+                prefix=head, key=only, policy=policy, whole=whole, outage_seconds_max=outage or None
+            )
         else:
-            changes = router.watch(prefix=head, key=only, token=token, outage_seconds_max=outage or None)
+            changes = router.watch(prefix=head, key=only, token=token, whole=whole, outage_seconds_max=outage or None)
         with changes:
             _print_until_stopped(changes, limit, as_json=as_json, is_base64=is_base64)
     return 0
 
 
 def _print_until_stopped(changes: Watch, limit: int | None, *, as_json: bool, is_base64: bool) -> None:
-    output = standard_output()
+    output, is_stopped = standard_output(), False
+
+    def stop(*_: object) -> None:
+        nonlocal is_stopped
+        is_stopped = True
+        changes.close()
+
     with ExitStack() as stack:
         # A handler that raised could lose a change that the token already covers, so a signal only ends the loop.
         for number in (signal.SIGINT, signal.SIGTERM):
-            stack.callback(signal.signal, number, signal.signal(number, lambda _number, _frame: changes.close()))
+            stack.callback(signal.signal, number, signal.signal(number, stop))
         print("watching; Ctrl-C stops", file=sys.stderr, flush=True)
+        token = None
         try:
-            for count, change in enumerate(changes, 1):
-                output.write(_line(change, as_json=as_json, is_base64=is_base64))
+            for count, (change, has_more) in enumerate(_in_groups(changes), 1):
+                output.write(_line(change, has_more=has_more, as_json=as_json, is_base64=is_base64))
                 output.flush()
-                if count == limit:
+                if count == limit or is_stopped:
+                    token = change.token if has_more else None  # The watch's token covers the whole group.
                     break
         except Unavailable:
-            _print_token(changes)
+            _print_token(changes.token)
             raise
-        _print_token(changes)
+        _print_token(token or changes.token)
 
 
-def _print_token(changes: Watch) -> None:
-    print(f"resume with --token {changes.token}", file=sys.stderr)
+def _in_groups(changes: Watch) -> Iterator[tuple[Change, bool]]:
+    """Yield each change until the watch is closed, and whether its group has more."""
+    while group := changes.take(timeout_seconds=None):
+        for number, change in enumerate(group, 1):
+            yield change, number < len(group)
 
 
-def _line(change: Change, *, as_json: bool, is_base64: bool) -> bytes:
+def _print_token(token: str) -> None:
+    print(f"resume with --token {token}", file=sys.stderr)
+
+
+def _line(change: Change, *, has_more: bool, as_json: bool, is_base64: bool) -> bytes:
     if as_json:
-        more = {"deleted": change.value is None, "revision": change.revision, "token": change.token}
-        return json.dumps({**fields_of(change.key, change.value), **more}, ensure_ascii=False).encode() + b"\n"
+        rest = {"deleted": change.value is None, "revision": change.revision, "token": change.token, "more": has_more}
+        return json.dumps({**fields_of(change.key, change.value), **rest}, ensure_ascii=False).encode() + b"\n"
     cells = [change.key] if change.value is None else [change.key, change.value]
     texts = [base64.b64encode(cell).decode() if is_base64 else shown(cell) for cell in cells]
     return "\t".join(["delete" if change.value is None else "put", *texts]).encode() + b"\n"

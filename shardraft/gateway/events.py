@@ -14,6 +14,8 @@ from shardraft_router.watch import identity_of
 EVENT_CACHE_BYTES_MAX: Final = 8 << 20
 """The memory for recently encoded changes. A watcher that is further behind the others encodes its changes again."""
 _ENTRY_OVERHEAD_BYTES: Final = 1024
+MORE_MEMBER: Final = b', "more": true'
+"""Marks a change that is not the last of its group. Consumers ignore an unknown member, but not an unknown event."""
 
 
 def encode_event(kind: str, token: str | None, data: object) -> bytes:
@@ -39,6 +41,11 @@ class ChangeEvent:
         self.token = change.token
         self.data = encode_key_event(change.key, change.value, change.revision, event_id or self.token)
         self._key_bytes = len(change.key)
+
+    def with_more(self) -> bytes:
+        """Return ``data`` with ``MORE_MEMBER``. Watchers share the event, but their groups may end elsewhere."""
+        end = self.data.rindex(b"}")  # An id has no brace.
+        return self.data[:end] + MORE_MEMBER + self.data[end:]
 
     @property
     def memory_bytes(self) -> int:

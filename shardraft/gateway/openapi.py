@@ -168,6 +168,7 @@ RESPONSES: Final = {
     ),
     "Events": _response(
         "`ready`, then `put` and `delete` with an Item, or `error` with a Problem. "
+        'Each change of a group except the last has `"more": true`. '
         "If the changes after the token are no longer kept, that Problem has the code `compacted`. "
         "With `follow`, a listing replaces that error, and `ready` if there is no token: "
         "`reset`, a `put` for each key, and `listed`. "

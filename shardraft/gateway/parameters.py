@@ -123,6 +123,11 @@ WHOLE: Final = Parameter(
     "By default, each response shows a transaction completely or not at all, or else is 503 `not_whole`. With `false`, "
     "it may show part of a transaction.",
 )
+WHOLE_GROUPS: Final = attrs.evolve(
+    WHOLE,
+    description="By default, changes arrive in groups that have all of a transaction or none. With `false`, no change "
+    "waits for other shards, and no event has `more`.",
+)
 TOKEN: Final = Parameter("token", _OPAQUE, "Resume after the event with this id.")
 LAST_EVENT: Final = Parameter(
     "Last-Event-ID", _OPAQUE, "The same as `token`, and takes precedence over it.", is_header=True

@@ -145,7 +145,7 @@ ROUTES: Final = (
     HttpRoute("GET", "/v1/watch/{key}", Access.READ, Touches.KEY, watches.watch_key,
               "Watch a key", "Events", (p.KEY, *_WATCHING), is_stream=True),
     HttpRoute("GET", "/v1/watch", Access.READ, Touches.PREFIX, watches.watch_prefix,
-              "Watch a prefix", "Events", (p.PREFIX, *_WATCHING), is_stream=True),
+              "Watch a prefix", "Events", (p.PREFIX, p.WHOLE_GROUPS, *_WATCHING), is_stream=True),
     HttpRoute("POST", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.acquire_lock,
               "Take a lock", "Lease", (p.LOCK_TTL, p.WAIT, p.HOLDER, p.ACQUISITION_ID, p.TIMEOUT), is_stream=True),
     HttpRoute("PUT", "/v1/locks/{name}", Access.WRITE, Touches.LOCK, locks.renew_lock,

@@ -20,7 +20,7 @@ def test_a_gateway_reads_whole_by_default_also_beside_a_replica(cluster, monkeyp
         return start
 
     monkeypatch.setattr("shardraft_router.router.WholeScan", recording(WholeScan))
-    monkeypatch.setattr("shardraft_router.scan.WholeCount", recording(WholeCount))
+    monkeypatch.setattr("shardraft_router.router.WholeCount", recording(WholeCount))
     near = cluster.endpoint_of(1) if is_near else None
     with served(Gateway(cluster.endpoints, near=near, takes_plain=True)) as call:
         assert call("GET", f"/v1/kv?{query}").status == call("GET", f"/v1/count?{query}").status == 200

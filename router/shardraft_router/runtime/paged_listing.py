@@ -56,7 +56,16 @@ class PagedListing:
 
     async def start(self) -> None:
         """Wait until every shard can serve the read policy. This transfers no keys."""
-        watch = Watch(self._driver, self._keys, None, self._timeout_seconds, None, follows=False, policy=self._policy)
+        watch = Watch(
+            self._driver,
+            self._keys,
+            None,
+            self._timeout_seconds,
+            None,
+            follows=False,
+            policy=self._policy,
+            is_whole=False,
+        )
         async with watch:
             self._cluster_id = watch._entered().cluster_id
         shard_map = self._driver.core.shard_map

@@ -25,7 +25,7 @@ export class ChangeFeed {
   #token = null;
 
   constructor(prefix) {
-    this.#url = resolve(`../v1/watch?prefix=${prefix}&heartbeat=event`);
+    this.#url = resolve(`../v1/watch?prefix=${prefix}&heartbeat=event&whole=false`);
   }
 
   /** Calls `onChange` at most once a second. After `close`, it continues where it stopped. */
