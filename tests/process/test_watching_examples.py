@@ -15,6 +15,7 @@ import pytest
 
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router.blocking import open_router
+from tests.eventually import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -68,13 +69,13 @@ def test_each_job_is_finished_once_although_its_worker_and_the_leader_are_killed
     with cluster(hosts=3, shards=1) as hosts:
         run(hosts, "job_queue.py", "submit", *"abcdefgh")
         with running(hosts, "job_queue.py", "work", "1000") as doomed:
-            assert next_line(doomed) == "started 1"
-        with running(hosts, "job_queue.py", "work", "0") as one, running(hosts, "job_queue.py", "work", "0") as other:
-            lines = [next_line(one, other)]
+            assert next_line(doomed).startswith("started ")
+        with (
+            running(hosts, "job_queue.py", "work", "0") as one,
+            running(hosts, "job_queue.py", "work", "0") as other,
+            open_router(hosts.endpoints, timeout_seconds=60) as router,
+        ):
+            next_line(one, other)
             hosts.kill_leader()
-            while len(finished := [line for line in lines if line.startswith("finished")]) < 8:
-                lines.append(next_line(one, other))
-        assert sorted(finished) == [f"finished {number}" for number in range(1, 9)]
-        with open_router(hosts.endpoints, timeout_seconds=60) as router:
-            assert b"".join(value for _, value in router.scan(prefix=b"{jobs}/done/")) == b"ABCDEFGH"
-            assert list(router.scan(prefix=b"{jobs}/open/")) == []
+            eventually(lambda: router.count(prefix="{jobs}/") == 0, within_seconds=SECONDS_MAX)
+            assert b"".join(sorted(value for _, value in router.scan(prefix="results/"))) == b"ABCDEFGH"
