@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable
 from functools import wraps
@@ -31,6 +32,11 @@ def refuse_unawaited(coroutines: Coroutines, has_writes: bool) -> None:
     if not unfinished:
         return
     unstarted = [each for each in unfinished if inspect.getcoroutinestate(each) == inspect.CORO_CREATED]
+    if unstarted:
+        # The function has withdrawn a call whose task it cancelled before the task's first step.
+        withdrawn = _coroutines_of_cancelled_tasks().intersection(unstarted)
+        unfinished = [each for each in unfinished if each not in withdrawn]
+        unstarted = [each for each in unstarted if each not in withdrawn]
     mistakes = [each for each in unfinished if each.__name__ in _WRITES] or (unstarted if has_writes else [])
     if mistakes:
         for coroutine in unstarted:
@@ -40,3 +46,10 @@ def refuse_unawaited(coroutines: Coroutines, has_writes: bool) -> None:
             f"the function returned before transaction.{name}() had run: write `await transaction.{name}(...)`. "
             "Nothing was written"
         )
+
+
+def _coroutines_of_cancelled_tasks() -> set[object]:
+    try:
+        return {task.get_coro() for task in asyncio.all_tasks() if task.cancelling()}
+    except RuntimeError:  # No asyncio loop is running. Under trio, a function cannot return before its tasks.
+        return set()
