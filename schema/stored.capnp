@@ -99,4 +99,7 @@ struct MachineState {
   sessionLimits @24 :Data;
   # The limits that the last entry of kind 9 has set, or empty if there was none; from feature level 8:
   #     sessions_max u64 | session_idle_ms_min u64 | session_window_max u64
+  partIndexes @25 :Data;
+  # For each result that has `WriteReply.partIndexes` (client.capnp); from feature level 8:
+  #     the position of its record in `results` u64 | the count of numbers u64 | the numbers, u64 each
 }

@@ -325,7 +325,7 @@ def _bytes_of(groups: tuple[Group, ...]) -> int:
     """Return the stored size of the results of one sequence number."""
     size = 0
     for positions, result in groups:
-        numbers = len(result.found_revisions) + len(result.revisions)
+        numbers = len(result.found_revisions) + len(result.revisions) + len(result.part_indexes)
         size += _RESULT_BYTES + len(result.outcomes) + 2 * len(positions) + 8 * numbers
     return size
 

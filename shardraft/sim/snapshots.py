@@ -74,6 +74,7 @@ def _results_to_tuples(record: SessionRecord) -> tuple[Any, ...]:
             result.outcomes,
             tuple(result.found_revisions),
             tuple(result.revisions),
+            tuple(result.part_indexes),
         )
         for sequence, positions, result in record.results
     )

@@ -63,6 +63,7 @@ class _Columns:
     positions: bytes
     found: bytes
     revisions: bytes
+    part_indexes: bytes
 
 
 def decode_hard_state(stored: bytes) -> HardState:
@@ -151,6 +152,8 @@ def encode_machine_state(state: MachineState, namespace: int = 0) -> bytes:
         message.transactions = state.transactions
     if state.session_limits is not None:
         message.sessionLimits = encode_session_limits(state.session_limits)
+    if columns.part_indexes:
+        message.partIndexes = columns.part_indexes
     if state.history:
         message.history = state.history
     return _enclose(_MACHINE_STATE, message.to_bytes())
@@ -210,10 +213,13 @@ def _session_columns(sessions: tuple[SessionRecord, ...]) -> _Columns:
     positions: list[int] = []
     found: list[int] = []
     revisions: list[int] = []
+    part_indexes: list[int] = []
     for record in sessions:
         records.append(_SESSION.pack(record.session, record.last_used_us, record.answered_below, len(record.results)))
         for sequence, its_positions, result in record.results:
             counts = map(len, (result.outcomes, its_positions, result.found_revisions, result.revisions))
+            if result.part_indexes:
+                part_indexes += [len(results), len(result.part_indexes), *result.part_indexes]
             results.append(_RESULT.pack(sequence, result.first_revision, *counts))
             outcomes.append(result.outcomes)
             positions += its_positions
@@ -226,6 +232,7 @@ def _session_columns(sessions: tuple[SessionRecord, ...]) -> _Columns:
         pack_positions(positions),
         pack_numbers(found),
         pack_numbers(revisions),
+        pack_numbers(part_indexes),
     )
 
 
@@ -252,6 +259,7 @@ def _read_results(message: Any) -> list[tuple[int, tuple[int, ...], BatchResult]
     lengths = [len(outcomes), len(positions), len(found), len(revisions)]
     if lengths != [sum(record[column] for record in records) for column in range(2, 6)]:
         raise ValueError("columns of other lengths than the results say")
+    part_indexes = _read_part_indexes(unpack_numbers(message.partIndexes), len(records))
     each_outcomes = BytesIO(outcomes)
     each_position, each_found, each_revision = iter(positions), iter(found), iter(revisions)
     return [
@@ -263,10 +271,23 @@ def _read_results(message: Any) -> list[tuple[int, tuple[int, ...], BatchResult]
                 each_outcomes.read(operations),
                 tuple(islice(each_found, of_found)),
                 tuple(islice(each_revision, of_revisions)),
+                part_indexes.get(at, ()),
             ),
         )
-        for sequence, first_revision, operations, of_positions, of_found, of_revisions in records
+        for at, (sequence, first_revision, operations, of_positions, of_found, of_revisions) in enumerate(records)
     ]
+
+
+def _read_part_indexes(numbers: tuple[int, ...], results: int) -> dict[int, tuple[int, ...]]:
+    """Return the part indexes of each result that has some, by its position among all ``results``."""
+    by_position: dict[int, tuple[int, ...]] = {}
+    at = 0
+    while at < len(numbers):
+        end = at + 2 + (numbers[at + 1] if at + 1 < len(numbers) else 0)
+        if end > len(numbers) or end % 2 or numbers[at] >= results:
+            raise ValueError("part indexes that fit no result")
+        by_position[numbers[at]], at = numbers[at + 2 : end], end
+    return by_position
 
 
 def _enclose(kind: int, body: bytes, flags: int = 0, version: int = FORMAT_VERSION) -> bytes:

@@ -1,8 +1,9 @@
 """Hand-written codecs for writes and their replies, like those for reads in ``wire.reads``.
 
 The batch of a write is already encoded, so a request is only a fixed header followed by the batch. Most replies are a
-fixed header and one byte per operation. The encoders produce the same bytes as the Cap'n Proto library. Each decoder
-handles one layout, and leaves any other to the library (docs/internals/architecture.md, "The wire").
+fixed header and one byte per operation. The encoders produce the same bytes as the Cap'n Proto library, except that a
+reply omits its last pointer if it has no part indexes. Each decoder handles the encoder's layouts, and leaves any other
+to the library (docs/internals/architecture.md, "The wire").
 """
 
 from __future__ import annotations
@@ -32,6 +33,10 @@ _REPLY_READ: Final = struct.Struct("<2I 2I QQ 2I QQ 2I Q Q")
 _REPLY_BYTES: Final = 80
 _REPLY_ROOT: Final = 0x00010002
 _REPLY_WRITE: Final = 0x00030002
+_PARTS_REPLY: Final = struct.Struct("<2I 2I QQ 2I QQ 2I Q 2I 2I")
+"""The fixed part of the reply to a committed transaction. It is ``_REPLY`` with a pointer to the part indexes."""
+_PARTS_REPLY_BYTES: Final = 88
+_PARTS_REPLY_WRITE: Final = 0x00040002
 _WRITE: Final = 1
 """The union tag of a write, in both ``Request`` and ``Reply``."""
 
@@ -83,6 +88,8 @@ def decode_write_request(message: bytes) -> WriteRequest | None:
 def encode_write_reply(reply: WriteReply) -> bytes:
     """Encode ``reply`` as one framed, single-segment message."""
     result = reply.result
+    if result.part_indexes:
+        return _encode_parts_reply(reply)
     outcomes = len(result.outcomes)
     found = len(result.found_revisions)
     revisions = len(result.revisions)
@@ -111,6 +118,51 @@ def encode_write_reply(reply: WriteReply) -> bytes:
     return framed
 
 
+def _encode_parts_reply(reply: WriteReply) -> bytes:
+    result = reply.result
+    count = len(result.outcomes)
+    assert len(result.revisions) == count, "a committed transaction must have a revision for each operation"
+    head = _parts_reply_head(reply.request_id, result.first_revision, reply.index, count, len(result.part_indexes))
+    return head + result.outcomes + PADDING[-count & 7] + pack_numbers(result.revisions + result.part_indexes)
+
+
+def _parts_reply_head(request_id: int, first_revision: int, index: int, operations: int, numbers: int) -> bytes:
+    words = (operations + 7) >> 3
+    return _PARTS_REPLY.pack(
+        0,
+        10 + words + operations + numbers,
+        0,
+        _REPLY_ROOT,
+        request_id,
+        _WRITE,
+        0,
+        _PARTS_REPLY_WRITE,
+        first_revision,
+        index,
+        3 << 2 | 1,
+        operations << 3 | IN_BYTES,
+        0,
+        (1 + words) << 2 | 1,
+        operations << 6 | IN_BYTES,
+        (words + operations) << 2 | 1,
+        numbers << 6 | IN_BYTES,
+    )
+
+
+def _decode_parts_reply(message: bytes, request_id: int, first: int, index: int, count: int) -> WriteReply | None:
+    """Decode a reply with ``count`` outcomes and part indexes, if it has exactly the encoder's layout."""
+    end = _PARTS_REPLY_BYTES + count
+    start = (end + 7) & ~7
+    part_numbers = ((len(message) - start) >> 3) - count
+    if len(message) & 7 or part_numbers % 2 or not (count > 0 and 0 < part_numbers <= 2 * count):
+        return None
+    if not message.startswith(_parts_reply_head(request_id, first, index, count, part_numbers)):
+        return None
+    numbers = unpack_numbers(message[start:])
+    result = BatchResult(first, message[_PARTS_REPLY_BYTES:end], (), numbers[:count], numbers[count:])
+    return WriteReply(request_id, result, index)
+
+
 def decode_write_reply(message: bytes) -> WriteReply | None:
     """Decode a framed write reply.
 
@@ -130,8 +182,10 @@ def decode_write_reply(message: bytes) -> WriteReply | None:
     more, words, zero, root, request_id, which, near, write, first, index, offset, kind, found, revisions = (
         _REPLY_READ.unpack_from(message)
     )
-    if which != _WRITE or more or zero or near or root != _REPLY_ROOT or write != _REPLY_WRITE or offset != 9:
+    if which != _WRITE or more or zero or near or root != _REPLY_ROOT:
         return None
+    if write != _REPLY_WRITE or offset != 9:
+        return _decode_parts_reply(message, request_id, first, index, kind >> 3)
     end = _REPLY_BYTES + (kind >> 3)
     if kind & 7 != IN_BYTES or len(message) != 8 + 8 * words:
         return None

@@ -129,6 +129,9 @@ def _payloads():
         OpenList(1, 2, (3, 4)),
         messages.Receipt(1, result),
         messages.Vote(1, messages.Status.CONFLICT, result, (b"value",), (7,)),
+        Apply(1, 2, samples.BATCH, ((b"", 3), (b"n", 4))),
+        messages.Vote(1, messages.Status.OK, lock_point=((b"n", 4),)),
+        messages.Receipt(1, BatchResult(40, b"\x01", part_indexes=(2, 9))),
         messages.RouteSignal.QUERY,
     ]
     query = encode_query(RangeQuery(KEYS, None, 5, False, False))

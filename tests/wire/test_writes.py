@@ -147,8 +147,8 @@ def test_a_request_is_written_as_the_library_writes_it(request: WriteRequest) ->
 
 @pytest.mark.heavy
 @given(strategies.write_replies)
-def test_a_reply_is_written_as_the_library_writes_it(reply: WriteReply) -> None:
-    assert encode_reply(reply) == reply_of(reply)
+def test_a_reply_is_written_as_the_library_reads_it(reply: WriteReply) -> None:
+    assert slow_reply(encode_reply(reply)) == reply == decode_reply(reply_of(reply))
     assert decode_reply(encode_reply(reply)) == reply
     assert decode_write_reply(encode_reply(reply)) == reply
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias
 
 from shardraft.errors import InvalidArgument
@@ -112,7 +112,7 @@ class Frontier:
         without an epoch may then refer to other key ranges, so its indexes are not used.
         """
         self.has_crossed_shards = False
-        """Whether this router has received a reply to a transaction or snapshot read across shards.
+        """Whether this router has received a reply across shards that lacked the indexes of its shards.
 
         Such a call may have reached a child shard that the router does not know yet; see ``follow_map``.
         """
@@ -122,8 +122,8 @@ class Frontier:
 
         Every replica of a child shard has all the data that its parent had at the split, so causal reads of a new child
         normally need no minimum index. But a transaction's coordinator routes by its own map, so a transaction may have
-        reached a child that this router did not know. After any transaction across shards, the index of a new child is
-        therefore marked as unknown.
+        reached a child that this router did not know. Unless all replies have named their shards, the index of a new
+        child is therefore marked as unknown.
         """
         self.may_split |= is_reshaping or shard_map.epoch > FIRST_EPOCH
         if shard_map.epoch == self._epoch:
@@ -147,6 +147,23 @@ class Frontier:
             self.saw(shard, index)
         else:
             self._unknown_us[shard] = now_us
+
+    def crossed(self, participants: Sequence[ShardId], part_indexes: Sequence[int], began_us: int, now_us: int) -> None:
+        """Record the reply to a transaction or snapshot read, which has ``participants`` in this router's shard map.
+
+        ``part_indexes`` is as in ``BatchResult``, and follows the coordinator's map. It is empty for a snapshot read,
+        for a conflict and below ``LEVEL_CUTS``. The parts were written after ``began_us``.
+        """
+        named: set[ShardId] = set()
+        for at in range(0, len(part_indexes), 2):
+            named.add(part_indexes[at])
+            # Like a linearizable read, the part follows every write that was acknowledged before it began.
+            self.read(part_indexes[at], part_indexes[at + 1], True, began_us)
+        for shard in participants:
+            if shard not in named:
+                self._unknown_us[shard] = now_us
+        if not named:
+            self.has_crossed_shards = True
 
     def read(self, shard: ShardId, index: Index, is_linearizable: bool, sent_us: int) -> None:
         """Record an answered read.

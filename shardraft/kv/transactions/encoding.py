@@ -58,8 +58,11 @@ class Writer:
         self.numbers(batch.conditions)
 
     def result(self, result: BatchResult) -> None:
-        self.strings([result.outcomes])
+        """Write ``result``. A second, empty string announces ``part_indexes``, so that level 7 keeps its encoding."""
+        self.strings([result.outcomes, b""] if result.part_indexes else [result.outcomes])
         self.numbers([result.first_revision, len(result.found_revisions), *result.found_revisions, *result.revisions])
+        if result.part_indexes:
+            self.numbers(result.part_indexes)
 
 
 class Reader:
@@ -113,7 +116,8 @@ class Reader:
 
     def result(self) -> BatchResult:
         strings, numbers = self.strings(), self.numbers()
-        if len(strings) != 1 or len(numbers) < 2:
+        part_indexes = self.numbers() if len(strings) == 2 else ()
+        if len(strings) != (2 if part_indexes else 1) or len(numbers) < 2 or len(part_indexes) % 2:
             raise ValueError("a transaction's result is incomplete")
         end = 2 + numbers[1]
-        return BatchResult(numbers[0], strings[0], numbers[2:end], numbers[end:])
+        return BatchResult(numbers[0], strings[0], numbers[2:end], numbers[end:], part_indexes)
