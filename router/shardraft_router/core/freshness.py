@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from shardraft.errors import InvalidArgument
@@ -87,6 +87,27 @@ Freshness: TypeAlias = Consistency | Demand
 """A read policy as the core represents it: ``LINEARIZABLE``, ``STALE``, or a ``Demand`` for an age or index."""
 
 
+class ReachedShard:
+    """A shard of a transaction or snapshot read, and the index that wrote its part; 0 if the reply lacks that."""
+
+    __slots__ = ("index", "shard")
+
+    def __init__(self, shard: ShardId, index: Index) -> None:
+        self.shard = shard
+        self.index = index
+
+
+def reached_shards(participants: list[ShardId], part_indexes: tuple[int, ...]) -> list[ReachedShard]:
+    """Combine the ``participants`` in this router's shard map with the ``BatchResult.part_indexes`` of a reply.
+
+    Those follow the coordinator's map. They are empty for a snapshot read, for a conflict and below ``LEVEL_CUTS``.
+    """
+    indexes = dict.fromkeys(participants, 0)
+    for at in range(0, len(part_indexes), 2):
+        indexes[part_indexes[at]] = part_indexes[at + 1]
+    return [ReachedShard(shard, index) for shard, index in indexes.items()]
+
+
 class Frontier:
     """The highest log index of each shard that this router has seen in a reply. Causal reads require that index.
 
@@ -148,22 +169,18 @@ class Frontier:
         else:
             self._unknown_us[shard] = now_us
 
-    def crossed(self, participants: Sequence[ShardId], part_indexes: Sequence[int], began_us: int, now_us: int) -> None:
-        """Record the reply to a transaction or snapshot read, which has ``participants`` in this router's shard map.
+    def crossed(self, reached: list[ReachedShard], began_us: int, now_us: int) -> None:
+        """Record the reply to a transaction or snapshot read across shards, which began after ``began_us``.
 
-        ``part_indexes`` is as in ``BatchResult``, and follows the coordinator's map. It is empty for a snapshot read,
-        for a conflict and below ``LEVEL_CUTS``. The parts were written after ``began_us``.
+        The fast path calls this atomically, so it must allocate no object (tests/compiling/atomicity.py).
         """
-        named: set[ShardId] = set()
-        for at in range(0, len(part_indexes), 2):
-            named.add(part_indexes[at])
-            # Like a linearizable read, the part follows every write that was acknowledged before it began.
-            self.read(part_indexes[at], part_indexes[at + 1], True, began_us)
-        for shard in participants:
-            if shard not in named:
-                self._unknown_us[shard] = now_us
-        if not named:
-            self.has_crossed_shards = True
+        for each in reached:
+            if each.index:
+                # Like a linearizable read, the part follows every write that was acknowledged before it began.
+                self.read(each.shard, each.index, True, began_us)
+            else:
+                self._unknown_us[each.shard] = now_us
+                self.has_crossed_shards = True
 
     def read(self, shard: ShardId, index: Index, is_linearizable: bool, sent_us: int) -> None:
         """Record an answered read.
