@@ -7,6 +7,7 @@ A seed chooses a *world*. A *run* starts that world's processes, which record on
 - ``run``: one run. ``ending``: its last phase, without faults.
 - ``network``, ``cluster``: the machines, and their processes.
 - ``programs``: the users' programs.
+- ``mirroring``: the example of a mirror, and the audit of its commits.
 - ``operating``, ``cluster_steps``, ``data_steps``: the operator, and its steps.
 - ``inspections``: the steps that check replies before and after the faults. ``replies``: what ``Admin`` must reply.
 - ``faults``: kills, pauses, partitions, overload and small disks. ``stalls``: notices that the machine is too busy.

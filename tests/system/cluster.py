@@ -11,11 +11,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from shardraft_router.blocking import HostUnreachable, ShardraftError, open_router
+from tests.system import keyspace
 from tests.system.clock import now, wait_until
 from tests.system.world import HOSTS, PROGRAMS, SPLIT_BYTES, id_of
 
 ROOT = Path(__file__).parents[2]
 SHARDRAFT = [sys.executable, "-m", "shardraft"]
+MIRROR = str(ROOT / "examples" / "mirror.py")
 DISK_MIB = 2048
 LEASE_MS = 400
 PATIENCE_SECONDS = 180
@@ -38,6 +40,7 @@ class Cluster:
         """The settings of ``[limits]`` for the next start of each server."""
         self.processes = {}
         self.archive = directory / "archive"
+        self.mirror_file = directory / "files" / "mirror.db"
         self.layout = ["--shards", world.shards, "--partitioning", world.partitioning]
         self.trees, self.began = trees, now()
         self._starts = Counter()
@@ -205,6 +208,8 @@ class Cluster:
         if node == "archiver":
             security = self._security("operator") if world.has_tls else []
             return [*SHARDRAFT, "archive", self.archive, "--endpoint", self.endpoints(self.hosts), *security]
+        if node == "mirror":
+            return [sys.executable, MIRROR, keyspace.ACCOUNTS, self.mirror_file]
         endpoints = self.endpoints(
             each for each in (*world.hosts, *world.learners) if each not in world.hidden_from(node)
         )
@@ -223,6 +228,9 @@ class Cluster:
         environment["TMPDIR"] = str(self.directory / "files")
         if self.world.wants_compression(node):
             environment["SHARDRAFT_LEARNER_COMPRESS"] = "true"
+        if node == "mirror":
+            environment["SHARDRAFT_ENDPOINT"] = self.endpoints([*self.world.hosts, *self.world.learners])
+            environment |= {"SHARDRAFT_CERTIFICATES": self.certificates("program")} if self.world.has_tls else {}
         if tree := self.trees.get(node):
             environment |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{tree}:{tree}/router:{ROOT}"}
         return environment

@@ -8,6 +8,7 @@ from tests.system import cluster_steps, data_steps, inspections, keyspace
 from tests.system.clock import now, wait_until
 from tests.system.cluster import PATIENCE_SECONDS, CommandFailed
 from tests.system.history import OK, UNKNOWN, History
+from tests.system.mirroring import finish_mirror
 from tests.system.world import GROWN_SHARDS, HOSTS_MAX, PROGRAMS
 
 PROGRAM_SECONDS_MAX = 120
@@ -17,7 +18,7 @@ LAST_BEAT_SECONDS = 20
 
 
 def end_run(operator, *, judges_harm):
-    steps = [stop_programs]
+    steps = [stop_programs, finish_mirror]
     if judges_harm:
         steps += [finish_growing] * operator.cluster.world.grows + [settle]
     steps += [stop_leaf, read_resting_keys, inspections.inspect_tiers, inspections.record_shards]

@@ -62,6 +62,8 @@ class Faults:
                     pause(random.random())
                     episode.enter_context(kind())
                 pause(min(seconds, deadline - now()))
+                self._cluster.kill("mirror")  # It may be holding back a part of a transaction, or be inside a commit.
+            self._cluster.start("mirror")
             if random.random() < 0.5:  # The manual promises more to routers that have not met a fault yet.
                 self._cluster.kill("fleet")
                 self._cluster.start("fleet")

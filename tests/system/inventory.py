@@ -34,7 +34,7 @@ PYTHON = {
     "HostUnreachable": {_FIELDS: "endpoint error"},
     # An error also has the checks of its base classes.
     "ShardraftError": {"writes_apply_once": "applied", _ERRORS: "shard"},
-    "DeadlineExceeded Unavailable Unreachable LeaseLost SessionExpired": {},
+    "DeadlineExceeded Unavailable Unreachable NotWhole LeaseLost SessionExpired": {},
     "Conflict": {_VALUES: "found_revision", _FIELDS: "key"},
     "LockHeld": {"refusals_name_the_holder": "found_revision"},
     "Overloaded": {_ERRORS: "retry_after_ms"},
@@ -76,7 +76,7 @@ HTTP = {
 
 UNCHECKED = {
     "ShardraftError.code ShardraftError.exit_code": "They are constants of the class, and no part of a reply.",
-    "Problem503.detail ShardSplit.boundary_in_words": "They are text for people.",
+    "Problem503.detail NotWhole.cause ShardSplit.boundary_in_words": "They are text for people.",
     "ShardSplit.already_done": "It depends on whether the planner has finished the same split, which no event records.",
     "StatusReply.request_id": "The router chooses it, and does not tell the caller.",
     "Item.key_base64 Item.value_base64 Child.key_base64 Holder.holder_base64 Problem503.key_base64": (

@@ -4,7 +4,7 @@ from tests.system.clock import now
 
 KEYS, COUNTERS, ACCOUNTS, RECEIPTS = "keys/", "counters/", "accounts/", "receipts/"
 EXPIRING, SERVICES, BULK, GROWTH = "expiring/", "services/", "bulk/", "growth/"
-FOLDERS = "folders/"
+FOLDERS, FILLER = "folders/", "filler/"
 TAGS = range(6)
 CONTENDED_LOCKS = ("first", "second", "third")
 ABANDONED_LOCK = "abandoned"

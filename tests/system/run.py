@@ -16,12 +16,15 @@ from tests.system.cluster import PATIENCE_SECONDS, Cluster
 from tests.system.ending import end_run
 from tests.system.faults import Faults
 from tests.system.history import Recorder
+from tests.system.mirroring import start_mirror
 from tests.system.network import Loopback, PrivateNetwork
 from tests.system.operating import Operator
 from tests.system.stalls import record_stalls
 from tests.system.world import PROGRAMS, World, id_of
 
 BULK_KEYS = 2000
+FILLER_KEYS = 8500
+"""With the bulk keys, they put more rows between the accounts and the receipts than a scan holds back at its start."""
 
 
 def start_servers(cluster):
@@ -40,6 +43,9 @@ def store_initial_keys(operator):
     initial = dict.fromkeys(accounts, keyspace.account_value(keyspace.BALANCE, 0))
     operator.router.put_many(initial, timeout_seconds=60)
     operator.store_resting([f"{keyspace.BULK}{number}" for number in range(BULK_KEYS)], timeout_seconds=60)
+    if not operator.cluster.world.grows:  # There, the filler would cause the splits that the steps are to cause.
+        filler = [f"{keyspace.FILLER}{number}" for number in range(FILLER_KEYS)]
+        operator.router.put_many(dict.fromkeys(filler, b""), timeout_seconds=60)
     allow_splits(operator)
 
 
@@ -56,6 +62,7 @@ def start_clients(cluster):
     assert wait_until(lambda: any(cluster.archive.glob("*.base")), PATIENCE_SECONDS), "the archiver took no base"
     check = partial(cluster.query, "archive", cluster.archive, "--check", accepted_codes=(0, 1))
     assert wait_until(lambda: check()["periods"], PATIENCE_SECONDS), "the archive can restore no time"
+    start_mirror(cluster)
     with cluster.recorder.during("fault", name="start", impaired=PROGRAMS):
         for program in PROGRAMS:
             cluster.start(program)

@@ -43,6 +43,10 @@ def audit(began, version, total=2000):
     return call("audit", began, versions={ANN: version, BOB: version}, accounts=2, total=total)
 
 
+def long_audit(**fields):
+    return call("long audit", 1, **{"accounts": 2, "total": 2000, "changes": 6, "transfers": 3} | fields)
+
+
 def snapshot(contents):
     return event("snapshot", 9, as_of=8, until=9, contents=contents)
 
@@ -272,7 +276,16 @@ CASES = {
         ([transfer(1, 0)], transfer(1, 1), transfer(1, 0)),
         ([transfer(1, 0)], audit(2, 1), audit(2, 0)),
     ],
-    "plain_reads_are_whole": [([], *[call("plain audit", 1, accounts=2, total=total) for total in (2000, 1990)])],
+    "plain_reads_are_whole": [
+        ([], *[call("plain audit", 1, accounts=2, total=total, is_stale=is_stale) for total in (2000, 1990)])
+        for is_stale in (False, True)
+    ],
+    "long_scans_are_whole": [
+        ([], long_audit(), long_audit(total=1990)),
+        ([], long_audit(), long_audit(transfers=4)),
+        ([], long_audit(is_stale=True), long_audit(is_stale=True, accounts=1, total=1000)),
+    ],
+    "mirrors_are_whole": [([], *[event("mirror audit", 9, accounts=2, total=total) for total in (2000, 1990)])],
     "restores_are_whole": [
         ([transfer(1, 0)], snapshot(TRANSFERRED), snapshot(TRANSFERRED | {BOB: "1000 0"})),
         ([transfer(1, 0)], snapshot(TRANSFERRED), snapshot({ANN: "980 2", BOB: "1020 2", "receipts/1": "2"})),

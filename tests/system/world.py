@@ -41,7 +41,7 @@ class World:
 
     @property
     def nodes(self):
-        return [*self.servers, *PROGRAMS, "flood", "gateway", "archiver", "rehearsal"]
+        return [*self.servers, *PROGRAMS, "flood", "gateway", "archiver", "mirror", "rehearsal"]
 
     @property
     def held_level(self):

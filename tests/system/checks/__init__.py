@@ -40,6 +40,8 @@ SAFETY = _by_name(
     bank.transactions_are_atomic,
     bank.transactions_are_serializable,
     bank.plain_reads_are_whole,
+    bank.long_scans_are_whole,
+    bank.mirrors_are_whole,
     bank.restores_are_whole,
     "bases_are_reproduced",
     locks.leases_never_overlap,

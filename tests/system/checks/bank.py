@@ -2,6 +2,7 @@
 
 from shardraft.sim.checks.serializable import Transaction, find_cycle
 from tests.system import keyspace
+from tests.system.checks.conditions import serving_node
 from tests.system.checks.judgment import Judgment
 from tests.system.checks.keys import position, sightings
 
@@ -20,8 +21,29 @@ def transactions_are_atomic(history, world):
 
 def plain_reads_are_whole(history, world):
     for audit in history.of("plain audit"):
-        if audit.is_ok:
+        if audit.is_ok and not (audit.is_stale and _is_exempt(audit, world)):
             yield _judge_total(audit, audit.accounts, audit.total, world)
+
+
+def long_scans_are_whole(history, world):
+    """Each transfer changes two accounts, which the scan returns first, and writes a receipt, which it returns last."""
+    for audit in history.of("long audit"):
+        if audit.is_ok and not _is_exempt(audit, world):
+            yield _judge_total(audit, audit.accounts, audit.total, world)
+            problem = f"{audit.transfers} transfers have made {audit.changes} changes to accounts"
+            yield Judgment(audit.changes == 2 * audit.transfers, problem, [audit])
+
+
+def mirrors_are_whole(history, world):
+    for audit in history.of("mirror audit"):
+        if not _is_exempt(audit, world):
+            yield _judge_total(audit, audit.accounts, audit.total, world)
+
+
+def _is_exempt(audit, world):
+    """Return whether the read had no cut, or may have preceded the plain puts that created the accounts."""
+    is_early = audit.is_stale and audit.accounts < world.accounts and not audit.changes
+    return bool(world.held_level or serving_node(audit.node) in world.released or is_early)
 
 
 def _judge_total(event, accounts, total, world):

@@ -6,7 +6,7 @@ from tests.system.checks.judgment import Judgment
 
 EXPECTED_ERRORS = {
     *("Cancelled", "Closed", "Disconnected", "RequestTimeout"),  # The programs, or their pauses, cause these.
-    *("DeadlineExceeded", "Unavailable", "Unreachable", "Overloaded", "TooStale", "NotYet", "PartialWrite"),
+    *("DeadlineExceeded", "Unavailable", "Unreachable", "Overloaded", "TooStale", "NotYet", "NotWhole", "PartialWrite"),
     *("Conflict", "NotFound", "LockHeld", "LeaseLost", "Compacted", "SessionExpired"),
 }
 

@@ -2,13 +2,15 @@
 
 from functools import partial
 
-from shardraft_router import Linearizable, Put
+from shardraft_router import Bounded, Linearizable, Put, Stale
 from tests.system import keyspace
 from tests.system.programs.runtimes import Http, Threads
 
 BUSY_ACCOUNTS = 8
 """Half of the transfers use only these, so that they conflict in a bank of any size."""
 PLAIN_AUDITS_MAX = 6
+LOOP_SECONDS_MAX = 3
+"""How long a long audit spends on its first row, while transfers change the rows that it has not received."""
 
 
 async def transfer(caller):
@@ -54,7 +56,7 @@ async def audit(caller, **fields):
 
 async def _list_page(caller, **options):
     limit = caller.program.settings.accounts
-    page = await caller.router.scan_page(prefix=keyspace.ACCOUNTS, policy=Linearizable(), limit=limit, **options)
+    page = await caller.router.scan_page(prefix=keyspace.ACCOUNTS, limit=limit, **options)
     return [item.value for item in page.items]
 
 
@@ -74,19 +76,47 @@ async def _get_many(caller, **options):
 async def audit_with_plain_reads(caller):
     """Read all accounts without a transaction, repeatedly while a transfer runs. Otherwise they would seldom meet."""
     read = _list_page if isinstance(caller.runtime, Http) else caller.random.choice([_list_page, _scan, _get_many])
-    finished = []
+    policy, finished = caller.program.variants.choice([Linearizable(), Linearizable(), Stale()]), []
 
     async def transfer_once(caller):
         finished.append(await transfer(caller))
 
     async def call(**options):
-        balances = [keyspace.parse_account(value)[0] for value in await read(caller, **options)]
-        return {"accounts": len(balances), "total": sum(balances)}
+        return _sums_of(await read(caller, policy=policy, **options))
 
     caller.spawn(transfer_once)
     for _ in range(PLAIN_AUDITS_MAX):
         if not finished:
-            await caller.call("plain audit", call, may_cancel=read is not _scan, has_many_requests=read is _scan)
+            fields = {"has_many_requests": read is _scan, "is_stale": isinstance(policy, Stale)}
+            await caller.call("plain audit", call, may_cancel=read is not _scan, **fields)
+
+
+def _sums_of(values):
+    accounts = list(map(keyspace.parse_account, values))
+    total, changes = sum(balance for balance, _ in accounts), sum(version for _, version in accounts)
+    return {"accounts": len(accounts), "total": total, "changes": changes}
+
+
+async def audit_with_long_scan(caller):
+    """Read the accounts, the receipts and all keys between them in one slow scan."""
+    policy = caller.random.choice([Linearizable(), Bounded(1), Stale()])
+    accounts, receipts = keyspace.ACCOUNTS.encode(), keyspace.RECEIPTS.encode()
+
+    async def call(**options):
+        values, transfers = [], 0
+        async with caller.router.scan(start=accounts, end=receipts + b"\xff", policy=policy, **options) as scan:
+            async for key, value in scan:
+                if key.startswith(receipts):
+                    transfers += int(value)
+                elif key.startswith(accounts):
+                    values.append(value)
+                    if len(values) == 1:
+                        await caller.pause_up_to(LOOP_SECONDS_MAX)
+        return _sums_of(values) | {"transfers": transfers}
+
+    is_stale = not isinstance(policy, Linearizable)
+    await caller.call("long audit", call, timeout=20, may_cancel=False, has_many_requests=True, is_stale=is_stale)
+    await caller.pause_up_to(8)
 
 
 async def delete_folder(caller):

@@ -58,4 +58,4 @@ async def list_claims(caller):
     await caller.call("claims", call, timeout=5, may_cancel=False, has_many_requests=True)
 
 
-WORKLOADS = (beat, beat_rarely, transact, lock, audit, list_claims, keys.iterate)
+WORKLOADS = (beat, beat_rarely, transact, lock, audit, bank.audit_with_long_scan, list_claims, keys.iterate)
