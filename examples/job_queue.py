@@ -115,7 +115,8 @@ class Queue:
         If all workers tried to claim the oldest job, all but one would fail each time. So a worker picks at random
         from a window of the oldest due jobs, which grows after a conflict, and shrinks to one job without conflicts.
         """
-        page = await router.scan_page(prefix=self.schedule, end=self._key(0, ""), limit=int(self._window))
+        # The claim checks the entry's revision, so the scan need not show whole transactions.
+        page = await router.scan_page(prefix=self.schedule, end=self._key(0, ""), limit=int(self._window), whole=False)
         if not page.items:
             return False
         item = random.choice(page.items)
@@ -136,7 +137,7 @@ class Queue:
     async def wait_until_due(self, router: Router) -> None:
         # The watch opens before the scan, so that it sees every entry that the scan misses.
         async with router.watch(prefix=self.schedule) as changes:
-            page = await router.scan_page(prefix=self.schedule, limit=1)
+            page = await router.scan_page(prefix=self.schedule, limit=1, whole=False)
             first = min([self._key(IDLE_SECONDS_MAX, ""), *(item.key for item in page.items)])
             while (seconds := int(first.split(b"/")[-2]) / 1e9 - time.time()) > 0:
                 if (change := await changes.next(seconds)) is None:
