@@ -6,6 +6,7 @@ leaves the shard's state unchanged. Snapshot files are never synced, because the
 
 - ``files``: the chunk format, and ``ChunkFile``, which stores the chunks of one snapshot.
 - ``outgoing``: spools a shard's flushed state to a file, from which chunks are sent.
+- ``verifying``: checks a shard's key namespace against its digests while it is spooled.
 - ``incoming``: verifies and stages received chunks, and installs the complete snapshot.
 
 Start with the chunk format in ``files``. The transfer protocol is in ``host.snapshots``.

@@ -32,8 +32,8 @@ all of its state except its keys and expiry rows. ``storage.layout`` has the for
 - ``renewals``: new expiry times for large values, stored without rewriting the value.
 - ``digests``: row counts and checksum sums that detect lost or stale rows.
 - ``pages``: the structural check of all LMDB pages at startup.
-- ``residency``: estimates whether the page cache has the rows of many keys.
-- ``prefetching``: requests the pages of bulk reads, if the state far exceeds the memory.
+- ``residency``: estimates whether the page cache has the rows of many keys, and those of recent lookups.
+- ``prefetching``: requests the pages of uncached lookups, and of bulk reads if the state exceeds the memory.
 - ``scrubbing``: the daily check of all rows.
 
 Start with the docstring of ``runs``, then ``StateEnvironment.commit`` and ``StateReader.get_many``.

@@ -9,7 +9,7 @@ wrong row therefore remains detectable even after it is overwritten. See docs/in
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice, repeat
 from operator import itemgetter
 from typing import Final
@@ -132,18 +132,16 @@ def _step(following: Iterator[Row], end: bytes, rows_max: int) -> list[Row]:
     return rows
 
 
-def check_namespace(
-    cursor: Cursor, name: bytes, prefix: bytes, expected: NamespaceDigests, pause: Callable[[], None]
-) -> None:
-    """Raise ``StorageError`` unless the rows under ``prefix`` in the tree ``name`` match their expected digest.
+def check_namespace(cursor: Cursor, name: bytes, prefix: bytes, expected: NamespaceDigests) -> Iterator[bytes]:
+    """Read the rows under ``prefix`` in the tree ``name`` in steps, and yield the last database key of each step.
 
-    ``pause`` is called after each step.
+    At the end, raises ``StorageError`` unless the rows match their expected digest.
     """
     found = 0
     following = iter(cursor if cursor.set_range(prefix) else ())
     while rows := _step(following, prefix + AFTER_ALL_KEYS, STEP_ROWS_MAX):
         found += digest_rows(rows)
-        pause()
+        yield rows[-1][0]
     _compare_namespaces(name, {prefix: found}, {prefix: expected.get(prefix, 0)})
 
 

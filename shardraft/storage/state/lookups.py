@@ -5,7 +5,7 @@ This module is compiled, because its code runs for every key.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
 from shardraft.errors import StorageError
@@ -35,7 +35,7 @@ def look_up_keys(
     runs: Sequence[Any],
     large: Collection[tuple[int, bytes]],
     prefix: bytes,
-    keys: Sequence[bytes],
+    keys: Iterable[bytes],
     bytes_max: int,
     time_slice: TimeSlice,
 ) -> list[Stored | None]:

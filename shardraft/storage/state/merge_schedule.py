@@ -47,17 +47,16 @@ def free_runs_beside(runs: int) -> int:
 
 
 class RunSize:
-    """The rows of a run, and an upper bound on its ``cost_of_rows`` plus ``cost_of_index_entries``."""
+    """An upper bound on a run's ``cost_of_rows`` plus ``cost_of_index_entries``."""
 
     def __init__(self, leaves: Leaves = ()) -> None:
-        self.rows = self.cost = 0
+        self.cost = 0
         self.add(leaves)
 
     def add(self, leaves: Leaves) -> None:
         sizes = [(len(leaf), count_in(leaf)) for key, leaf in leaves if bytes(key) >= INDEX_END]
         cost = sum(size + ROW_COST * rows for size, rows in sizes)
         self.cost += cost + cost // INDEX_SHARE
-        self.rows += sum(rows for _, rows in sizes)
 
 
 def cost_of_rows(rows: Sequence[Row]) -> int:

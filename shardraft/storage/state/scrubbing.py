@@ -83,7 +83,7 @@ class Scrubbing:
     def _audit(self, tree: DigestedTree) -> bool:
         with self._environment.reading(tree.name) as transaction, self._environment.error_context(tree.name.decode()):
             last = tree.audited_to
-            rows = read_rows(self._environment.shard_prefetcher.cursor(transaction, tree.name), last + b"\0")
+            rows = read_rows(self._environment.prefetcher.cursor(transaction, tree.name), last + b"\0")
             for db_key, record in rows:
                 if tree is self._keys:
                     check_record(db_key[SHARD_KEY.size :], record)
