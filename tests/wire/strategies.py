@@ -136,6 +136,14 @@ def batch_results(draw: st.DrawFn) -> BatchResult:
     )
 
 
+@st.composite
+def transaction_results(draw: st.DrawFn) -> BatchResult:
+    outcomes = draw(st.binary(min_size=1, max_size=12))
+    revisions = draw(st.lists(u64, min_size=len(outcomes), max_size=len(outcomes)))
+    parts = draw(st.lists(st.tuples(u32, u64), min_size=1, max_size=len(outcomes)))
+    return BatchResult(draw(u64), outcomes, (), tuple(revisions), tuple(number for part in parts for number in part))
+
+
 consistencies = st.sampled_from(Consistency)
 read_requests = st.builds(
     ReadRequest, u64, u32, u64, u32, consistencies, st.lists(data, max_size=20), u64, u64, st.booleans(), st.booleans()
@@ -199,7 +207,7 @@ shard_statuses = st.builds(
 child_statuses = st.builds(
     ChildStatus, u32, texts, u16, u64, st.booleans(), tuples_of(u32), u64, st.integers(0, 255), texts
 )
-write_replies = st.builds(WriteReply, u64, batch_results(), u64)
+write_replies = st.builds(WriteReply, u64, batch_results() | transaction_results(), u64)
 replies = st.one_of(
     write_replies,
     read_replies(),

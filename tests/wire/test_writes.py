@@ -43,6 +43,7 @@ BATCH = Batch(b"s" * 16, 3, 2, True, False, 9, bytes((PUT, DELETE)), [b"key", b"
 REQUEST = WriteRequest(7, 3, 9, 500, CODEC.encode_batch(BATCH))
 REPLY = WriteReply(7, BatchResult(12, b"\1\2\3"))
 REPLY_WITH_NUMBERS = WriteReply(7, BatchResult(12, b"\1\10", (5,), (12, 40)))
+REPLY_WITH_PARTS = WriteReply(7, BatchResult(12, b"\1\1", (), (12, 40), (1, 9, 2, 30)), 10)
 MESSAGES = (
     AppendEntries(7, 1, 1, 2, 0, 0, 0, (encode_entry(7, 1, 1, EntryKind.BATCH, 5, b"payload"),)),
     AppendEntriesReply(7, 1, 1, 2, True, 4, 0, 0),
@@ -71,6 +72,8 @@ def reply_of(reply: WriteReply) -> bytes:
         write.foundRevisions = pack_numbers(reply.result.found_revisions)
     if reply.result.revisions:
         write.revisions = pack_numbers(reply.result.revisions)
+    if reply.result.part_indexes:
+        write.partIndexes = pack_numbers(reply.result.part_indexes)
     framed: bytes = message.to_bytes()
     return framed
 
@@ -111,9 +114,10 @@ def slow_reply(frame: bytes) -> Any:
     found, revisions = unpack_numbers(write.foundRevisions), unpack_numbers(write.revisions)
     if len(found) > len(write.outcomes) or (revisions and len(revisions) != len(write.outcomes)):
         return None
-    return WriteReply(
-        message.requestId, BatchResult(write.firstRevision, write.outcomes, found, revisions), write.index
-    )
+    result = BatchResult(write.firstRevision, write.outcomes, found, revisions, unpack_numbers(write.partIndexes))
+    if len(result.part_indexes) % 2:
+        return None
+    return WriteReply(message.requestId, result, write.index)
 
 
 def validated(batch: Batch | None) -> Batch | None:
@@ -256,6 +260,7 @@ FORMS: list[tuple[bytes, Callable[[bytes], Any], Callable[[bytes], Any], Callabl
     (encode_request(REQUEST), decode_write_request, slow_request, decode_request),
     (encode_reply(REPLY), decode_write_reply, slow_reply, decode_reply),
     (encode_reply(REPLY_WITH_NUMBERS), decode_write_reply, slow_reply, decode_reply),
+    (encode_reply(REPLY_WITH_PARTS), decode_write_reply, slow_reply, decode_reply),
     (CODEC.encode_batch(BATCH), quick_batch, slow_batch, CODEC.decode_batch),
     (encode_peer_frame(MESSAGES), quick_messages, slow_messages, decode_peer_frame),
 ]
