@@ -43,17 +43,19 @@ _SORTED_PAGES_MAX: Final = 1 << 16
 
 OnChecked: TypeAlias = Callable[[float], None] | None
 """An optional callback that receives the fraction of the pages that is checked. It receives 1 once, at the end."""
+OnLeaf: TypeAlias = Callable[[bytes, bytes | None], None] | None
+"""An optional callback for each checked leaf page of the main tree, with the prefix from ``digest_page``, if any."""
 
 
 def check_pages(
-    environment: Path, digested: Collection[bytes] = (), on_checked: OnChecked = None
+    environment: Path, digested: Collection[bytes] = (), on_checked: OnChecked = None, on_leaf: OnLeaf = None
 ) -> dict[bytes, NamespaceDigests]:
     """Check the structure of all pages, and return the digests of the trees named in ``digested``.
 
     The environment must not be written meanwhile. Raises ``StorageError`` if the file is unreadable or inconsistent.
     """
     with _walking(environment, on_checked) as walk:
-        return walk.walk(digested)
+        return walk.walk(digested, on_leaf)
 
 
 def read_database(environment: Path, name: bytes) -> dict[bytes, bytes]:
@@ -102,7 +104,7 @@ class _PageWalk:
         trees = dict(self._records(self._newest_meta()[1]))
         return dict(self._records(trees[name])) if name in trees else {}
 
-    def walk(self, digested: Collection[bytes]) -> dict[bytes, NamespaceDigests]:
+    def walk(self, digested: Collection[bytes], on_leaf: OnLeaf) -> dict[bytes, NamespaceDigests]:
         free, main, last_page = self._newest_meta()
         del self._is_used[last_page + 1 :]
         digests: dict[bytes, NamespaceDigests] = {name: {} for name in digested}
@@ -111,7 +113,7 @@ class _PageWalk:
         for name, tree in trees:
             if TREE.unpack(tree)[0]:
                 raise ValueError("a tree is sorted in another way")
-            self._digest(tree, digests.get(name))
+            self._digest(tree, digests.get(name), on_leaf if name == b"keys" else None)
         for _, free_list in self._records(free):
             numbers = array("Q", free_list)
             for number in numbers[1 : 1 + NUMBER.unpack_from(free_list)[0]]:
@@ -128,12 +130,13 @@ class _PageWalk:
         _check_count(tree, len(rows))
         return rows
 
-    def _digest(self, tree: bytes, digests: NamespaceDigests | None) -> None:
+    def _digest(self, tree: bytes, digests: NamespaceDigests | None, on_leaf: OnLeaf) -> None:
         """Check the leaf pages and the row count of a tree, and add its rows to ``digests`` unless that is None."""
         found = 0
         for number in self._leaves(tree):
             self._on_checked(min(self._checked_pages / self._total_pages, 0.99))
             page = self._read(number, _LEAF)
+            ordinary = None
             if digests is None:
                 found += len(self._rows(number, page, 0))
             elif (ordinary := digest_page(page)) is not None:
@@ -145,6 +148,8 @@ class _PageWalk:
                     prefix = row[0][: SHARD_KEY.size]
                     digests[prefix] = digests.get(prefix, 0) + digest_rows([row])
                     found += 1
+            if on_leaf is not None:
+                on_leaf(page, None if ordinary is None else ordinary[0])
         _check_count(tree, found)
 
     def _leaves(self, tree: bytes) -> Iterator[int]:
