@@ -1,15 +1,17 @@
-"""Checks that a linearizable read of several keys is whole (docs/protocol/reads.md), against the committed history.
+"""Checks that a read of several keys is whole (docs/protocol/reads.md), against the committed history.
 
 A result *reflects* the write whose version it has, and all earlier writes of that key. If it reflects one write of a
 transaction or an atomic batch, each requested key that the transaction wrote or read must be at least as new as the
-transaction left it.
+transaction left it. An *exact* result also reflects a prefix of each shard's other writes.
 
-An absent key has no revision, so it may stand for any version in which it was absent during the read. The check starts
-with the oldest one and advances only when it must. A newer version reflects more, so if that choice fails, all do.
+An absent key has no revision, so it may stand for any version in which it was absent and that the policy allows.
+The check starts with the oldest one and advances only when it must. A newer version reflects more, so if that choice
+fails, all do.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from itertools import combinations
 from typing import TYPE_CHECKING, Final
@@ -17,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.checks.oracle import Origin, ShardOracle
 from shardraft.sim.failure import SimulationFailure
-from shardraft.types import INTEGER_MAX, Revision
+from shardraft.types import INTEGER_MAX, Revision, ShardId
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World
@@ -26,14 +28,39 @@ _UNCERTAIN_KEYS_MAX: Final = 8
 """A count is checked only if at most this many keys appeared or disappeared during it, because each subset is tried."""
 
 
-class WholeReadCheck:
-    """The check of one read. Create it when the read begins, and call one of its methods when the read has ended."""
+class Floors:
+    """The revisions that a read must reflect: those of whole shards, and those of single user keys."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, world: World, of_shards: dict[ShardId, Revision], of_keys: dict[bytes, Revision]) -> None:
+        self.of_shards = of_shards
+        self._of_keys = of_keys
         self._shard_map = world.shard_map
+
+    def of(self, routing_key: bytes) -> Revision:
+        of_key = self._of_keys.get(routing_key[self._shard_map.partitioning.slot_bytes :], 0)
+        return max(of_key, self.of_shards.get(self._shard_map.shard_of(routing_key).shard, 0))
+
+
+def committed_floors(world: World) -> Floors:
+    """Return the floors of a linearizable read that begins now."""
+    revisions = {each.shard: world.invariants.oracle(each.shard).revision for each in world.shard_map.shards}
+    return Floors(world, revisions, {})
+
+
+class WholeReadCheck:
+    """The check of one read. Create it when the read begins, and call one of its methods when the read has ended.
+
+    Without ``floors``, the read is linearizable. A read ``at_cut`` may tear a transaction that has no lock point.
+    """
+
+    def __init__(
+        self, world: World, floors: Floors | None = None, at_cut: bool = False, is_exact: bool = False
+    ) -> None:
+        self._world = world
+        self._at_cut = at_cut
+        self._is_exact = is_exact
         self._slot_bytes = world.shard_map.partitioning.slot_bytes
-        self._floors = {each.shard: world.invariants.oracle(each.shard).revision for each in world.shard_map.shards}
+        self._floors = floors or committed_floors(world)
         self._oracles: list[ShardOracle] = []
         self._is_requested: Callable[[bytes], bool] = KeyRange().holds
         self._changes: dict[bytes, list[tuple[Revision, bool, Origin]]] = {}
@@ -41,7 +68,7 @@ class WholeReadCheck:
         self._needs: dict[Origin, list[tuple[bytes, Revision]]] = {}
 
     def check_keys(self, keys: Sequence[bytes], found: Mapping[bytes, Revision], must_be_whole: bool) -> None:
-        """Check a read of ``keys``, with the revisions in ``found``. Each key must in any case be current."""
+        """Check a read of ``keys``, with the revisions in ``found``. Each key must in any case be fresh."""
         self._load(set(keys).__contains__)
         self._check_revisions(f"a read of {len(keys)} keys", found, must_be_whole)
 
@@ -74,16 +101,18 @@ class WholeReadCheck:
                     self._changes.setdefault(key, []).append((revision, value is not None, oracle.origin_of(revision)))
 
     def _versions(self, key: bytes, exists: bool) -> list[Revision]:
-        """Return the ascending revisions of the versions that ``key`` had during the read, and in which it ``exists``.
+        """Return the ascending revisions of versions that the read may return, and in which ``key`` ``exists``.
 
         Revision 0 is the version before the key's first change.
         """
-        first = self._last_change(key, self._floors[self._shard_map.shard_of(key).shard])
+        first = self._last_change(key, self._floors.of(key))
         later = [revision for revision, existed, _ in self._changes[key] if revision >= first and existed == exists]
         return later if exists or first else [0, *later]
 
     def _last_change(self, key: bytes, until: Revision) -> Revision:
-        return max([revision for revision, _, _ in self._changes[key] if revision <= until], default=0)
+        changes = self._changes[key]
+        count = bisect_right(changes, until, key=lambda change: change[0])
+        return changes[count - 1][0] if count else 0
 
     def _check_revisions(self, read: str, found: Mapping[bytes, Revision], must_be_whole: bool) -> None:
         candidates: dict[bytes, list[Revision]] = {}
@@ -103,7 +132,7 @@ class WholeReadCheck:
             for revision, _, origin in self._changes[key]:
                 if revision > candidates[key][0]:
                     break
-                for other, needed in self._needs_of(origin):
+                for other, needed in self._needs_of(origin) + self._prefix_before(key, revision, origin):
                     versions = candidates.get(other, [0])
                     if versions[0] >= needed:
                         continue
@@ -120,6 +149,8 @@ class WholeReadCheck:
         if origin in self._needs:
             return self._needs[origin]
         needs = self._needs[origin] = []
+        if self._at_cut and origin[0] == "transaction" and not self._has_lock_point(origin):
+            return needs
         for oracle in self._oracles:
             accesses = list(oracle.accesses.get(origin, ()))
             if origin[0] == "transaction":
@@ -131,6 +162,19 @@ class WholeReadCheck:
                 keys = [accessed] if isinstance(accessed, bytes) else list(filter(accessed.holds, self._changes))
                 needs += [(key, self._last_change(key, revision)) for key in keys if key in self._changes]
         return needs
+
+    def _prefix_before(self, key: bytes, revision: Revision, origin: Origin) -> list[tuple[bytes, Revision]]:
+        """Return the lowest revisions of the other keys of the shard in an exact result that reflects this change.
+
+        A part demands nothing here, because it may lie above the cut's index.
+        """
+        if not self._is_exact or origin[0] == "transaction":
+            return []
+        holds = self._world.shard_map.shard_of(key).key_range.holds
+        return [(other, self._last_change(other, revision)) for other in self._changes if holds(other)]
+
+    def _has_lock_point(self, origin: Origin) -> bool:
+        return self._world.invariants.oracle(origin[1]).transactions.has_lock_point((origin[1], origin[2]))
 
     def _name(self, routing_key: bytes) -> str:
         return repr(routing_key[self._slot_bytes :])

@@ -6,7 +6,8 @@ Like all of ``sim``, a workload never uses the real clock or unseeded randomness
 - ``contention``: tasks that compete for the same keys (``--contention``).
 - ``cross_shard``: transactions across shards, mixed with plain reads and writes (``--transactions``).
 - ``transactions``: runs one ``transact`` call in a simulated client, for ``contention`` and ``cross_shard``.
-- ``whole_reads``: reads of several keys beside bursts of transactions (``--transactions``).
+- ``bursts``: short bursts of transactions, beside which the next two read several keys (``--transactions``).
+- ``whole_reads``: linearizable reads without cuts.
 - ``checked_reads``: makes and checks one such read, for ``whole_reads`` and ``programs``.
 - ``locks``: locks, expiring keys and sessions (``--locks``).
 - ``standing_polls``: checks progress reports and streamed pages, and mixes in routers and hosts without them.
