@@ -102,4 +102,9 @@ struct MachineState {
   partIndexes @25 :Data;
   # For each result that has `WriteReply.partIndexes` (client.capnp); from feature level 8:
   #     the position of its record in `results` u64 | the count of numbers u64 | the numbers, u64 each
+  past @26 :Data;
+  # What the shard's last atomic writes have replaced (shardraft/kv/cuts/blocks.py). It is ignored unless it begins with
+  # `lastApplied`, and a snapshot has only these two numbers:
+  #     applied index u64 | index of the last atomic write u64
+  # From feature level 8, any number of blocks of writes may follow.
 }

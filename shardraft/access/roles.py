@@ -191,9 +191,13 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int, prefixes: Prefixe
     if isinstance(request, requests.ScanRequest):
         return [] if request.within == requests.NO_KEYS else [_scanned(request, slot_bytes)]
     if isinstance(request, requests.OrderedScanRequest):
-        if request.only and request.round > 1:  # The host then ignores the range, which may span several grants.
+        if request.by_routing_key:
+            return [KeyRange()]
+        # The host then returns no other keys of the range, which may span several grants.
+        if request.only and (request.round > 1 or request.cut):
             return [key[slot_bytes:] for key in request.only]
-        return [KeyRange(request.start, request.end)]
+        keys = KeyRange(request.start, request.end)
+        return [] if keys == requests.NO_KEYS else [keys]
     if isinstance(request, requests.LockRequest):
         return [prefix_range(request.prefix[slot_bytes:])]
     if isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:

@@ -56,6 +56,7 @@ Subpackages:
 - ``identity``: which cluster a data directory belongs to, and who may connect.
 - ``locks``: a leader's lock queues, and the writes of their waiters.
 - ``reads``: freshness proofs and scans.
+- ``cuts``: reads that show no part of a transaction, and the memory that they use.
 - ``serving``: admitting and dispatching requests, overload, and pacing replies.
 - ``snapshots``: snapshot transfers.
 - ``splits``: shard splits, and the measurements that they are planned from.

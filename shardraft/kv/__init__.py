@@ -24,6 +24,7 @@ has no consensus, disk or network, and outcomes depend on no time but the timest
 - ``counters``: the encoding of ``ADD`` operations.
 - ``splits``: the log entries and the state of shard splits.
 - ``transactions``: the replicated state of transactions across shards.
+- ``cuts``: what recent writes have replaced, so that reads show no part of a transaction.
 
 Start with ``commands``, then read ``ShardStateMachine.apply_batch``.
 """

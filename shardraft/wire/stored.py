@@ -122,7 +122,7 @@ def encode_machine_state(state: MachineState, namespace: int = 0) -> bytes:
     the shard id, and in snapshots.
     """
     columns = _session_columns(state.sessions)
-    fields = (state.membership, state.history, state.transactions, *attrs.astuple(columns))
+    fields = (state.membership, state.history, state.past, state.transactions, *attrs.astuple(columns))
     message = load("stored").MachineState.new_message(256 + sum(map(len, fields)) // 8)
     message.shard = state.shard
     message.start = state.key_range.start
@@ -156,6 +156,8 @@ def encode_machine_state(state: MachineState, namespace: int = 0) -> bytes:
         message.partIndexes = columns.part_indexes
     if state.history:
         message.history = state.history
+    if state.past:
+        message.past = state.past
     return _enclose(_MACHINE_STATE, message.to_bytes())
 
 
@@ -194,6 +196,7 @@ def _read_machine_state(message: Any) -> MachineState:
         founding_id=message.foundingId,
         splits=message.splits,
         history=message.history,
+        past=message.past,
         transactions=message.transactions,
         session_limits=decode_session_limits(message.sessionLimits) if message.sessionLimits else None,
     )

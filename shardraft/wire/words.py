@@ -29,6 +29,8 @@ WANTS_SUMMARY: Final = 1 << 34
 """The bit of ``Request.wantsSummary`` in that word."""
 WANTS_BARE_KEYS: Final = 1 << 35
 """The bit of ``Request.wantsBareKeys`` in that word."""
+WANTS_NEEDS: Final = 1 << 36
+"""The bit of ``Request.wantsNeeds`` in that word."""
 PADDING: Final = tuple(bytes(count) for count in range(8))
 """``PADDING[n]`` is n zero bytes, for padding to a word boundary."""
 

@@ -71,7 +71,8 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``freshness``: read policies, and causal tokens.
 - ``sealing``: the text form of watch tokens and cursors.
 - ``scans``: scans, lists and counts.
-- ``whole``: repairing reads that show part of a transaction.
+- ``cuts``: reads that show no part of a transaction.
+- ``whole``: below feature level 8, repairing reads that show part of a transaction.
 - ``counters``: ``add``.
 - ``prefix_deletion``: ``delete_prefix`` and ``delete_many``.
 - ``tasks``: multi-step background work, as generators.

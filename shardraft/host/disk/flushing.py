@@ -7,16 +7,18 @@ to that index. The log, not the flush, makes a write durable.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from shardraft.config import Limits
 from shardraft.host.replica import APPLY_BYTES_MAX, Replica
 from shardraft.host.turn import StateBatch
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
+from shardraft.kv.cuts.cut import NO_LIMIT
 from shardraft.kv.dead_rows import DeadRows
 from shardraft.kv.size import SAMPLE_KEYS_MAX
 from shardraft.kv.state_machine import LOOKUP_BYTES, MachineImage
-from shardraft.types import ShardId
+from shardraft.types import Index, ShardId
 
 CAPTURED_ITEMS_MAX: Final = 512
 """A turn captures no further image after this many sessions and transaction items, which take about 10 ms."""
@@ -39,6 +41,8 @@ _IMAGE_BYTES: Final = 64 << 10
 """The fixed cost of flushing one image, as an equivalent number of buffered bytes."""
 _SAMPLED_BYTES: Final = 4096
 """Capturing an image also looks up about one key per this many buffered bytes, to estimate the shard's size."""
+_PAST_ITEM_BYTES: Final = 1024
+"""Encoding this much of a past costs as much as one of ``CAPTURED_ITEMS_MAX``."""
 _APPLIED_ENTRY_BYTES: Final = 32 << 10
 """The fixed cost of applying one entry, as an equivalent number of bytes copied."""
 _APPLIED_OPERATION_BYTES: Final = 1024
@@ -48,8 +52,9 @@ _APPLIED_OPERATION_BYTES: Final = 1024
 class _Flush:
     """A flush in progress. ``images[i]`` belongs to ``replicas[i]``."""
 
-    def __init__(self, number: int, shards: list[ShardId]) -> None:
+    def __init__(self, number: int, shards: list[ShardId], own_cut: dict[ShardId, Index]) -> None:
         self.number = number
+        self.own_cut = own_cut
         self.uncaptured = sorted(shards, reverse=True)
         """The shards whose images are still to be captured, the next one last. They stay dirty until then."""
         self.history_bytes_max = min(SAVED_BYTES_MAX, FLUSH_SAVED_BYTES_MAX // len(shards))
@@ -92,6 +97,8 @@ class Flusher:
         self._submitted: _Flush | None = None
         """The flush that the store is writing. At most one of ``_waiting`` and ``_submitted`` is set."""
         self._wanted = False
+        self.own_cut: Callable[[], dict[ShardId, Index]] = dict
+        """Returns the indexes above which a flush must keep what writes have replaced. Set by ``Host``."""
         self.dead_rows = DeadRows()
         """The buffered deletions that reads have skipped since the last flush ended."""
         self._early_begun_us: int | None = None
@@ -232,7 +239,7 @@ class Flusher:
     def _begin(self, now_us: int) -> None:
         self._number += 1
         self._early_begun_us = now_us if self._is_wanted_by_reads() else None
-        self._waiting = _Flush(self._number, list(self._dirty))
+        self._waiting = _Flush(self._number, list(self._dirty), self.own_cut())
         self._oldest_us = now_us
         self._wanted = False
 
@@ -240,13 +247,20 @@ class Flusher:
         """Capture this turn's share of the images of ``flush``. Returns whether it has all of them."""
         items = 0
         while flush.uncaptured and items < CAPTURED_ITEMS_MAX:
-            replica = self._dirty.pop(flush.uncaptured.pop(), None)
+            shard = flush.uncaptured[-1]
+            replica = self._dirty.get(shard)
+            if replica is not None and not items:
+                replica.machine.time_slice.begin()  # Busy polls must not starve the flush.
+            if replica is not None and not replica.machine.past.prepare_flush(flush.own_cut.get(shard, NO_LIMIT)):
+                break
+            self._dirty.pop(flush.uncaptured.pop(), None)
             if replica is not None:  # Otherwise it was suspended or removed meanwhile.
                 machine = replica.machine
                 items += IMAGE_ITEMS + machine.session_count + machine.transactions.unencoded_items
                 items += min(machine.buffer_bytes // _SAMPLED_BYTES, SAMPLE_KEYS_MAX)
                 flush.replicas.append(replica)
                 flush.images.append(replica.begin_flush(flush.history_bytes_max))
+                items += len(flush.images[-1].state.past) // _PAST_ITEM_BYTES
                 if machine.time_slice.is_over:
                     break
         return not flush.uncaptured

@@ -1,0 +1,66 @@
+"""What reads at cuts use of the router's core."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from shardraft.requests.cuts import decode_needs
+from shardraft.shards.shard_map import Shard, ShardMap
+from shardraft.types import Index, ShardId
+from shardraft_router.core.arguments import Given
+from shardraft_router.core.calls import Call, HostCall, ReadGroup, RequestFactory
+from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.freshness import Freshness
+from shardraft_router.core.routing.links import Links
+from shardraft_router.core.scans.cursors import PageReader
+from shardraft_router.core.tasks import CoreTasks, Steps
+
+
+class CutContext:
+    """The state that the reads of one router share."""
+
+    def __init__(self, exchange: Exchange, links: Links, tasks: CoreTasks) -> None:
+        self.exchange = exchange
+        self.tasks = tasks
+        self._links = links
+        self._needs: dict[ShardId, tuple[bytes, int, dict[ShardId, Index]]] = {}
+        """Each shard's last needs: encoded, and decoded under the map of that epoch. They rarely change."""
+
+    def needs_of(self, shard: ShardId, encoded: bytes, shard_map: ShardMap) -> dict[ShardId, Index]:
+        """Return the index that a reply of ``shard`` needs in each other shard. Raises ``ValueError``."""
+        known = self._needs.get(shard)
+        if known is not None and known[0] == encoded and known[1] == shard_map.epoch:
+            return known[2]
+        needs: dict[ShardId, Index] = {}
+        for name, index in decode_needs(encoded):
+            owner = shard_map.shard_of(name).shard
+            if owner != shard and index > needs.get(owner, 0):
+                needs[owner] = index
+        self._needs[shard] = encoded, shard_map.epoch, needs
+        return needs
+
+    def voters_of(self, shard: Shard) -> list[str]:
+        """Return the endpoints of the shard's members, the connected ones first."""
+        links = [link for member in shard.membership.members if (link := self._links.of(member.host)) is not None]
+        return [link.endpoint for link in sorted(links, key=lambda link: not link.up)]
+
+    def pause(self, failures: int, deadline_us: int) -> Call:
+        """Return a call that completes after a backoff, or at ``deadline_us``. ``tasks.now_us`` is then current."""
+        timer = self.tasks.timer(deadline_us)
+        self.tasks.spawn(self._wake_after(timer, self.exchange.back_off_us(failures)))
+        return timer
+
+    def _wake_after(self, timer: Call, duration_us: int) -> Steps:
+        yield self.tasks.sleep(duration_us)
+        self.tasks.wake(timer)
+
+
+class CutReader(PageReader, Protocol):
+    """The part of ``RouterCore`` that reads at cuts use."""
+
+    cuts: CutContext
+
+    def read_many(self, keys: Sequence[Given], consistency: Freshness, deadline_us: int) -> ReadGroup: ...
+
+    def call_host(self, endpoint: str, make_request: RequestFactory, deadline_us: int) -> HostCall: ...

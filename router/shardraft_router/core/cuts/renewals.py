@@ -1,0 +1,84 @@
+"""Keeps the pins of a scan whose consumer has begun to take rows, and may drain them."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import Final
+
+from shardraft.kv.cuts.cut import ByName
+from shardraft.requests import OrderedScanReply, ScanPart
+from shardraft.requests.cuts import FIXED, PIN_RENEWAL_US, decode_drained
+from shardraft.types import NEVER_US
+from shardraft_router.core.calls import Call, HostCall
+from shardraft_router.core.cuts.context import CutReader
+from shardraft_router.core.cuts.read_cut import ReadCut
+from shardraft_router.core.cuts.streams import PinnedStream, PinnedStreams
+from shardraft_router.core.scans.cursors import Row, rows_in
+from shardraft_router.core.tasks import Steps
+
+DRAIN_INTERVAL_US: Final = 100_000
+"""How often a draining scan asks whether its pins have become large."""
+
+
+class PinRenewals:
+    """Sends requests without rows to the hosts of all unfinished streams."""
+
+    def __init__(self, core: CutReader, cut: ReadCut, streams: PinnedStreams, drains: bool) -> None:
+        self._core = core
+        self._cut = cut
+        self._streams = streams
+        self._drains = drains
+        self.drained: list[Row] = []
+        """Records from the pins, oldest first. An absent key has revision 0. No more are requested while it has any."""
+        self._numbers: ByName = {b"": 0}
+        """For the routing keys from each of these on, the number of the last record that has been received."""
+        self._timer: Call | None = None
+        self._is_closed = False
+
+    def renew(self, stream: PinnedStream, drains: bool) -> tuple[HostCall, list[ScanPart]]:
+        asked, parts = self._cut.request(FIXED), self._streams.parts_of(stream)
+        asked.omits_rows, asked.drains = True, drains
+        if drains:
+            starts = sorted(self._numbers)
+            asked.drained = {part.start: self._number_at(part.start, starts) for part in parts}
+        return self._streams.send(stream, parts, asked, 1, NEVER_US), parts
+
+    def _number_at(self, key: bytes, starts: list[bytes]) -> int:
+        return self._numbers[starts[bisect_right(starts, key) - 1]]
+
+    def start(self) -> None:
+        self._core.cuts.tasks.spawn(self._run())
+
+    def _run(self) -> Steps:
+        tasks, has_more = self._core.cuts.tasks, False
+        while not self._is_closed:
+            interval_us = DRAIN_INTERVAL_US if self._drains else PIN_RENEWAL_US
+            timer = self._timer = tasks.sleep(DRAIN_INTERVAL_US // 100 if has_more else interval_us)
+            yield timer
+            if self._is_closed:
+                return
+            drains = self._drains and not self.drained
+            calls = [self.renew(stream, drains) for stream in self._streams.streams]
+            has_more = False
+            for call, parts in calls if drains else []:
+                yield call
+                reply = call.reply  # A failure shows in the stream's next page.
+                if isinstance(reply, OrderedScanReply) and reply.cut:
+                    has_more = self._absorb(reply, parts) or has_more
+
+    def _absorb(self, reply: OrderedScanReply, parts: list[ScanPart]) -> bool:
+        """Returns whether the reply has drained anything."""
+        self.drained += rows_in(reply)
+        numbers, starts = decode_drained(reply.cut), sorted(self._numbers)
+        for part in parts:
+            if part.start in numbers:
+                if part.end:  # After a split, the other half continues from the number that both had.
+                    self._numbers.setdefault(part.end, self._number_at(part.end, starts))
+                    starts = sorted(self._numbers)
+                self._numbers[part.start] = numbers[part.start]
+        return bool(numbers)
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._timer is not None:
+            self._core.cuts.tasks.wake(self._timer)

@@ -1,0 +1,161 @@
+"""The pages of a scan after its first round. Each goes to the host that answered the last, which has the pins.
+
+That host need not lead the shards any more. If it fails, the voters of each shard are tried in turn.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from shardraft.errors import (
+    Compacted,
+    DeadlineExceeded,
+    ErrorCode,
+    NotLeader,
+    ProtocolError,
+    ShardraftError,
+    WrongShard,
+)
+from shardraft.requests import OrderedScanReply, ScanPart
+from shardraft.requests.cuts import FIXED, CutRequest
+from shardraft.shards.keyspace import KeyRange
+from shardraft_router.core.calls import HostCall, detached
+from shardraft_router.core.cuts.context import CutReader
+from shardraft_router.core.cuts.read_cut import ReadCut
+from shardraft_router.core.cuts.requests import ScanRequests, parts_of
+from shardraft_router.core.exchange import FINAL_ERRORS
+from shardraft_router.core.scans.ordered_pages import HostPage, fits_request
+
+
+class Search:
+    """The failures of a stream since its last page."""
+
+    def __init__(self, home: str, cause: ShardraftError) -> None:
+        self.home = home
+        """The endpoint that answered the last page."""
+        self.cause = cause
+        self.tried: list[str] = []
+        """The endpoints that have failed in this pass."""
+        self.forgotten: list[str] = []
+        """The endpoints that can never answer."""
+
+    def after(self, endpoint: str, error: ShardraftError) -> Search:
+        search = Search(self.home, self.cause)
+        search.tried = [*self.tried, endpoint]
+        is_new = isinstance(error, Compacted) and endpoint not in self.forgotten
+        search.forgotten = [*self.forgotten, endpoint] if is_new else self.forgotten
+        return search
+
+
+class PinnedStream:
+    """The rows of some ranges of routing keys that one host answers together, a page at a time."""
+
+    def __init__(self, endpoint: str, spans: list[KeyRange], unread: KeyRange, middle: bytes = b"") -> None:
+        self.endpoint = endpoint
+        self.spans = spans
+        self.unread = unread
+        """The user keys that no page has covered yet. It is never empty."""
+        self.middle = middle
+        """The key in the middle of the last page, or empty. Once it has been merged, the next page is requested."""
+        self.call: HostCall | None = None
+        self.parts: list[ScanPart] = []
+        """The parts of ``call``."""
+        self.search: Search | None = None
+        self.must_pause = False
+        """Whether a pass of the search has failed, so that the next request must wait."""
+
+
+class PinnedStreams:
+    """The unfinished streams of one scan."""
+
+    def __init__(self, core: CutReader, cut: ReadCut, requests: ScanRequests) -> None:
+        self._core = core
+        self._cut = cut
+        self._requests = requests
+        self.streams: list[PinnedStream] = []
+
+    def send(
+        self, stream: PinnedStream, parts: list[ScanPart], asked: CutRequest, limit: int, until_us: int
+    ) -> HostCall:
+        core, shard_map = self._core, self._core.shard_map
+        assert shard_map is not None
+        if asked.stage == FIXED:
+            asked.read = self._cut.will_pin(stream.endpoint, parts[0])
+        timeout_ms = core.limits.unanswered_ms_max
+        build = partial(self._requests.build, asked, parts, stream.unread, limit, shard_map.epoch, timeout_ms, True)
+        return core.call_host(stream.endpoint, build, deadline_us)
+
+    def parts_of(self, stream: PinnedStream) -> list[ScanPart]:
+        shard_map = self._core.shard_map
+        assert shard_map is not None
+        return parts_of(stream.spans, shard_map)
+
+    def request_page(self, stream: PinnedStream, asked: CutRequest, limit: int, deadline_us: int) -> HostCall:
+        stream.parts = self.parts_of(stream)
+        call = stream.call = self.send(stream, stream.parts, asked, limit, deadline_us)
+        return call
+
+    def take_pages(self) -> list[tuple[HostPage, KeyRange]]:
+        """Remove the streams whose calls are done, and return each page with the user keys that it was asked for.
+
+        The parts that have failed get new streams. Raises an error that no other attempt could avoid.
+        """
+        pages: list[tuple[HostPage, KeyRange]] = []
+        streams, self.streams = self.streams, []
+        for stream in streams:
+            call = stream.call
+            if call is None or not call.done:
+                self.streams.append(stream)
+            elif isinstance(call.error, DeadlineExceeded) and stream.search is None:
+                # The page was read ahead, and a slow consumer may have used up its time. So the host gets another try.
+                stream.call, stream.search = None, Search(stream.endpoint, call.error)
+                self.streams.append(stream)
+            elif (page := self._page_of(stream, call)) is not None:
+                pages.append((page, stream.unread))
+        return pages
+
+    def _page_of(self, stream: PinnedStream, call: HostCall) -> HostPage | None:
+        reply, parts = call.reply, stream.parts
+        if not isinstance(reply, OrderedScanReply):
+            assert call.error is not None
+            self._fail_over(stream, [(part, call.error) for part in parts])
+            return None
+        if not fits_request(reply, stream.unread, self._requests.options, len(parts)):
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a page that does not fit its request")
+        spans: list[KeyRange] = []
+        failed: list[tuple[ScanPart, ShardraftError]] = []
+        for position, result in enumerate(reply.parts):
+            part = parts[position]
+            if result.error is None:
+                spans.append(KeyRange(part.start, part.end))
+                self._core.cuts.exchange.frontier.saw(part.shard, result.applied_index)
+            else:
+                failed.append((part, result.error))
+        self._fail_over(stream, failed)
+        return HostPage(spans, reply, stream.endpoint) if spans else None
+
+    def _fail_over(self, stream: PinnedStream, failed: list[tuple[ScanPart, ShardraftError]]) -> None:
+        """Add streams for the ``failed`` parts, at the next replica of each shard."""
+        cuts, shard_map = self._core.cuts, self._core.shard_map
+        assert shard_map is not None
+        successors: dict[tuple[str, bool, bool], PinnedStream] = {}
+        for part, error in failed:
+            if isinstance(error, FINAL_ERRORS):
+                raise detached(error)
+            search = (stream.search or Search(stream.endpoint, error)).after(stream.endpoint, error)
+            if isinstance(error, (WrongShard, NotLeader)):
+                cuts.exchange.map_is_stale = True
+            voters = [] if isinstance(error, WrongShard) else cuts.voters_of(shard_map.shard_of(part.start))
+            untried = [each for each in voters if each not in search.tried]
+            group = untried[0] if untried else search.home, not untried, isinstance(error, Compacted)
+            if group not in successors:
+                successor = successors[group] = PinnedStream(group[0], [], stream.unread)
+                successor.search, successor.must_pause = search, not untried
+            successors[group].spans.append(KeyRange(part.start, part.end))
+        self.streams += successors.values()
+
+    def cancel(self) -> None:
+        for stream in self.streams:
+            if stream.call is not None:
+                self._core.cancel(stream.call)
+        self.streams = []
