@@ -230,6 +230,15 @@ class Indexer:
         self._state.indexed = complete
         return True
 
+    def forget(self, transaction: Transaction, start: bytes, end: bytes) -> None:
+        """Stop tracking a range that has never had rows. Otherwise a sweep would read all blocks for its entries."""
+        if covers(self._tracked, start, end):
+            self._tracked, self._kept, self._building, self._state.indexed = (
+                _without(bounds, start, end)
+                for bounds in (self._tracked, self._kept, self._building, self._state.indexed)
+            )
+            self._put_marker(transaction, self._state.indexed)
+
     def _put_marker(self, transaction: Transaction, complete: Bounds) -> None:
         marker = Stored(0, encode_index_marker(self._tracked, complete))
         self._tree.put(transaction, [(INDEX_MARKER_KEY, encode_record(INDEX_MARKER_KEY[SHARD_KEY.size :], marker))])
@@ -237,6 +246,12 @@ class Indexer:
 
 def _union(one: Bounds, other: Bounds) -> Bounds:
     return bounds_of(ranges_in(one) + ranges_in(other))
+
+
+def _without(bounds: Bounds, start: bytes, end: bytes) -> Bounds:
+    return bounds_of(
+        part for low, high in ranges_in(bounds) for part in ((low, min(high, start)), (max(low, end), high))
+    )
 
 
 def _blocks_from(cursor: Cursor, count: int) -> list[Block]:
