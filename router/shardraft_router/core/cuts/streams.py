@@ -75,7 +75,7 @@ class PinnedStreams:
         self.streams: list[PinnedStream] = []
 
     def send(
-        self, stream: PinnedStream, parts: list[ScanPart], asked: CutRequest, limit: int, until_us: int
+        self, stream: PinnedStream, parts: list[ScanPart], asked: CutRequest, limit: int, deadline_us: int
     ) -> HostCall:
         core, shard_map = self._core, self._core.shard_map
         assert shard_map is not None
