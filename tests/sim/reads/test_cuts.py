@@ -82,7 +82,7 @@ def test_a_read_fails_once_the_past_is_spent_and_works_again_after_the_outage():
     script.write_half(put(keys[0], b"new"), put(keys[1], b"new"))
     for _ in range(60):
         transfer(script, [keys[0], keys[3]])
-    with pytest.raises(NotWhole, match="past_bytes_max.*whole=False"):
+    with pytest.raises(NotWhole, match=r"past_bytes_max.*whole=False"):
         script.values(STALE, seconds=1)
     script.withheld_shard = None
     script.cluster.run(seconds=3)
