@@ -11,7 +11,7 @@ has no consensus, disk or network, and outcomes depend on no time but the timest
 - ``session_limits``: the limits of that table, which log entries set.
 - ``records``: the stored format of a key's value.
 - ``buffer``: applied writes that are not flushed yet.
-- ``size``: estimates the size of a shard from its write buffer.
+- ``sample``: a weighted sample of a shard's keys, which gives its size and its middle.
 - ``scan``: merges the write buffer and the store into pages of sorted keys.
 - ``walk``: reads and counts the keys of several shards in the order of user keys.
 - ``index_cache``: the flushed rows of lists that are repeated.

@@ -113,13 +113,14 @@ class ReplicaReport:
     is_splitting: bool = False
     """From a leader: whether a split is in its log and the new shard has not committed an entry yet."""
     measured_bytes: int = 0
-    """From a leader: the shard's size according to the latest measurement of its keys; 0 if there has been none."""
+    """From a leader: the shard's size if it may be due for a split, and otherwise 0."""
     middle: bytes = b""
     """From a leader: the boundary at which to split the shard because of its size.
 
     Empty if the shard is not too large, or has no boundary that is worth a split.
     """
     is_measuring: bool = False
+    """Only from hosts of 0.11.0, which read a shard to find its middle."""
     operations_per_second: int | None = None
     """From a leader: the shard's load in the last complete ``load_window_ms``; None if unknown."""
     load_boundary: bytes = b""

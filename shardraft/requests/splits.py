@@ -47,8 +47,7 @@ class SplitReply(AdminReply):
 class MeasureRequest(AdminRequest):
     """Request a shard's size and best split boundary from its leader. ``InvalidArgument`` if it cannot be split.
 
-    Measuring a million keys takes about eight seconds. The measurement continues after ``timeout_ms``, and a repeated
-    request waits for the same measurement.
+    A host of 0.11.0 reads the whole shard. It continues after ``timeout_ms``, and a repeated request waits for it.
     """
 
     shard: ShardId
@@ -57,7 +56,7 @@ class MeasureRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class MeasureReply(AdminReply):
-    """``boundary`` is the routing key that divides the shard's data most evenly."""
+    """``boundary`` is the routing key that divides the shard's data most evenly. ``keys`` counts the sampled keys."""
 
     size_bytes: int
     keys: int

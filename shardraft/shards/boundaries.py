@@ -55,7 +55,6 @@ class MiddleFinder:
 
     def __init__(self, partitioning: Partitioning) -> None:
         self.size = 0
-        self.keys = 0
         self._partitioning = partitioning
         self._last = b""
         self._candidates: list[tuple[int, bytes]] = []
@@ -70,7 +69,6 @@ class MiddleFinder:
                 self._remember(boundary)
         self._last = key
         self.size += size
-        self.keys += 1
 
     def _remember(self, boundary: bytes) -> None:
         self._candidates.append((self.size, boundary))

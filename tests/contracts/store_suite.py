@@ -22,6 +22,7 @@ from tests.contracts.store_expiries import StoreExpiriesContract
 from tests.contracts.store_levels import StoreLevelsContract
 from tests.contracts.store_log import StoreLogContract
 from tests.contracts.store_replicas import StoreReplicasContract
+from tests.contracts.store_samples import StoreSamplesContract
 from tests.contracts.store_snapshots import StoreSnapshotsContract
 from tests.contracts.store_splits import StoreSplitsContract
 from tests.contracts.store_walks import StoreWalksContract
@@ -52,6 +53,7 @@ class StoreContract(
     StoreLevelsContract,
     StoreExpiriesContract,
     StoreSplitsContract,
+    StoreSamplesContract,
     StoreWalksContract,
 ):
     """The complete contract. Subclass it, and provide the fixture ``world``."""

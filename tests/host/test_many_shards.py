@@ -14,7 +14,6 @@ from shardraft.host.disk.flushing import CAPTURED_ITEMS_MAX, IMAGE_ITEMS
 from shardraft.host.events import StateFlushed
 from shardraft.host.reads.proofs import TURN_ASKS_MAX
 from shardraft.host.splits.load import WINDOWS_MIN
-from shardraft.host.splits.sizes import REFRESHED_SHARDS_MAX
 from shardraft.host.timing import DUE_VOTERS_MAX, heartbeat_us_for
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
 from shardraft.host.watches.polls import FEW_SHARDS_MAX, SHARD_PACE_US
@@ -209,15 +208,6 @@ def test_proofs_for_many_shards_are_requested_in_several_turns() -> None:
         host.cluster.turn(host.process)
         proved.append(sum(proofs.age_us(replica, now_us) is not None for replica in host.replicas))
     assert proved == [TURN_ASKS_MAX, TURN_ASKS_MAX + 2]
-
-
-def test_each_report_refreshes_the_sizes_of_other_shards() -> None:
-    host, grown = OneHost(2 * REFRESHED_SHARDS_MAX), []
-    for number in range(3):
-        host.cluster.send_request(host.process, HostReportRequest(1_000 + number, 1))
-        grown.append(sum(host.host.reporter.size_of(replica.shard) >= 100 for replica in host.replicas))
-        host.write(host.replicas if number == 0 else [], bytes(100))
-    assert grown == [0, REFRESHED_SHARDS_MAX, 2 * REFRESHED_SHARDS_MAX]
 
 
 def test_a_report_searches_split_boundaries_only_for_the_busiest_shards() -> None:

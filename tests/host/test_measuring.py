@@ -1,12 +1,12 @@
-"""The walk over a shard's keys that measures its size and finds a split boundary in the middle."""
+"""Measuring a shard's size, and finding a split boundary in the middle of its sample."""
 
 from __future__ import annotations
 
 import pytest
 
 from shardraft.errors import InvalidArgument, NotLeader
-from shardraft.host.splits.measuring import STEP_KEYS_MAX
 from shardraft.kv.records import HEADER_BYTES
+from shardraft.kv.sample import RESOLUTION_MAX, Sample
 from shardraft.requests.splits import MeasureRequest
 from shardraft.shards.boundaries import CANDIDATES_MAX, MiddleFinder, boundary_between
 from shardraft.shards.keyspace import Partitioning
@@ -66,20 +66,20 @@ def test_a_large_tag_is_divided_from_its_neighbours():
     assert finder.middle() == (b"{", 1)
 
 
-def test_unflushed_keys_are_measured_over_several_turns():
+def test_unflushed_keys_are_measured():
     keys = [key(slot, b"%02d" % number) for slot in range(100) for number in range(50)]
-    assert len(keys) > 2 * STEP_KEYS_MAX
+    assert len(keys) > 2 * RESOLUTION_MAX
     cluster = cluster_with(keys)
-    leader = cluster.leader_of(1)
-    assert leader.host.voters[1].machine.buffer_bytes
-    cluster.send_request(leader, MeasureRequest(6, 1, 1))
-    cluster.run(0.002)
-    cluster.now_us += 1_000_000  # The next step of the walk must not grow because the main loop stalled.
-    cluster.turn(leader)
-    assert leader.host.measuring._walks[1].finder.keys < 2 * STEP_KEYS_MAX
+    assert cluster.leader_of(1).host.voters[1].machine.buffer_bytes
     reply = measure(cluster)
-    assert (reply.keys, reply.size_bytes) == (5000, 5000 * (4 + HEADER_BYTES + 5))
-    assert reply.boundary == key(50, b"")
+    assert (reply.size_bytes, reply.boundary) == (5000 * (4 + HEADER_BYTES + 5), key(50, b""))
+
+
+@pytest.mark.replaces_code
+def test_a_hash_shard_with_a_coarse_sample_is_divided_at_its_middle_slot(monkeypatch):
+    cluster = cluster_with([], shards=2)
+    monkeypatch.setattr(cluster.leader_of(1).store, "sample", lambda shard: Sample({key(3): 4096}, 4096, 4096))
+    assert measure(cluster).boundary == key(256, b"")
 
 
 def test_an_empty_hash_shard_is_divided_at_its_middle_slot():

@@ -10,11 +10,9 @@ import pytest
 
 from shardraft.config import HostConfig, Limits, PlannerConfig
 from shardraft.host.events import DiskSpace
-from shardraft.host.splits.measuring import HALF_SHARE_MIN, PAUSE_PER_WALK
-from shardraft.host.splits.sizes import REFRESH_US, REMEASURE_SHARE
+from shardraft.host.splits.measuring import HALF_SHARE_MIN
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_ttl
 from shardraft.kv.records import HEADER_BYTES
-from shardraft.kv.size import SizeEstimate
 from shardraft.kv.splits import CANCEL, SplitStep, encode_split_step
 from shardraft.placement.maps import map_of, map_to_push
 from shardraft.placement.planner import describe, plan
@@ -126,7 +124,7 @@ def test_nothing_is_measured_or_split_while_reshaping_is_off():
     planned = Planned(reshaping=False, split_bytes=ROW_BYTES)
     planned.put(names(3000))
     planned.coordinate(4)
-    assert [(shard.measured_bytes, shard.is_measuring) for shard in planned.shards()] == [(0, False)]
+    assert [shard.measured_bytes for shard in planned.shards()] == [0]
 
 
 @pytest.mark.heavy
@@ -149,48 +147,15 @@ def test_keys_next_to_a_large_tag_are_split_off_only_if_they_are_a_large_enough_
     assert "cannot be divided" in planned.plan()
 
 
-def test_a_shard_is_measured_again_only_after_enough_changes_and_a_pause():
-    planned = Planned(split_bytes=100 * ROW_BYTES)
-    planned.put(names(3200, b"{tag}"))
-    measuring, began_us = planned.cluster.leader_of(1).host.measuring, planned.cluster.now_us
-    assert planned.shards()[0].is_measuring
-    while measuring.is_walking(1):
-        planned.cluster.run(0.004)
-    took_us = planned.cluster.now_us - began_us
-    assert measuring.paused_until_us == planned.cluster.now_us + PAUSE_PER_WALK * took_us
-    planned.put(names(3200 // REMEASURE_SHARE // 2, b"{tag}"))
-    assert not planned.shards()[0].is_measuring
-    planned.put(names(3200 // REMEASURE_SHARE, b"{tag}"))
-    assert planned.shards()[0].is_measuring
-
-
-def test_the_pause_between_measurements_does_not_delay_a_split():
-    planned = Planned(split_bytes=100 * ROW_BYTES)
-    planned.cluster.leader_of(1).host.measuring.paused_until_us = planned.cluster.now_us + REFRESH_US
-    planned.put(names(100))
-    assert planned.shards()[0].is_measuring
-
-
-def test_a_shard_far_below_the_limit_is_seldom_measured_again():
-    planned = Planned()
-    planned.put(names(3000))
-    planned.record_split(b"z")
-    planned.coordinate(4)
-    planned.put(names(3000))
-    assert not planned.shards()[0].is_measuring
-    planned.cluster.run(REFRESH_US / 1e6)
-    assert planned.shards()[0].is_measuring
-
-
 def test_deletes_and_expiry_reduce_the_size_before_and_after_a_flush():
     planned, keys = Planned(reshaping=False), names(4000)
     planned.put(keys)
     planned.write(DELETE, keys[:500])
-    assert planned.size() == 3500 * ROW_BYTES
+    assert planned.size() == pytest.approx(3500 * ROW_BYTES, rel=0.01)
     planned.write(PUT_EXPIRING, keys[500:1000], with_ttl(1000, b"v" * (ROW_BYTES - HEADER_BYTES - 13)))
-    assert planned.size() == 3500 * ROW_BYTES
+    assert planned.size() == pytest.approx(3500 * ROW_BYTES, rel=0.01)
     planned.cluster.run(3)
-    assert planned.size() == 3000 * ROW_BYTES
+    assert planned.size() == pytest.approx(3000 * ROW_BYTES, rel=0.01)
 
 
 @BOTH
@@ -208,35 +173,19 @@ def test_the_size_does_not_jump_at_flushes_measurements_and_splits(partitioning)
 def test_a_shard_that_has_shrunk_since_its_measurement_is_not_split():
     planned, keys = Planned(split_bytes=3000 * ROW_BYTES), names(3200)
     planned.put(keys)
-    planned.shards()
-    planned.cluster.run(0.5)
     assert planned.shards()[0].middle
     planned.write(DELETE, keys[:300])
     planned.coordinate(4)
     assert len(planned.shards()) == 1
 
 
-def test_a_poor_estimate_is_corrected_by_a_measurement():
-    planned, keys = Planned(reshaping=False), names(2100)
-    planned.put(keys)
-    large = names(40, b"large")
+def test_the_deletion_of_a_few_large_values_shows_exactly():
+    planned, large = Planned(reshaping=False), names(40, b"large")
+    planned.put(names(2100))
     planned.write(PUT, large[::2], b"v" * 50_000)
     planned.cluster.run(0.3)
-    planned.write(DELETE, large)  # A sample cannot tell how many of these keys exist.
-    assert planned.shards()[0].is_measuring
-    planned.cluster.run(0.5)
+    planned.write(DELETE, large)
     assert planned.size() == 2100 * ROW_BYTES
-
-
-def test_a_guess_after_a_restart_is_corrected_once_the_shard_has_shrunk():
-    planned, keys = Planned(reshaping=False), names(4000)
-    planned.put(keys)
-    planned.cluster.leader_of(1).host.voters[1].machine.adopt_size(SizeEstimate(None))
-    assert not planned.shards()[0].is_measuring
-    planned.write(DELETE, keys[:1500])
-    assert planned.shards()[0].is_measuring
-    planned.cluster.run(0.5)
-    assert planned.size() == 2500 * ROW_BYTES
 
 
 @pytest.mark.heavy
@@ -255,16 +204,6 @@ def test_the_size_is_exact_after_a_snapshot_whatever_else_the_state_holds():
     follower.host.step(DiskSpace(cluster.now_us, attrs.evolve(follower.store.disk_usage(), state_bytes=1 << 22)))
     planned.send_request(follower, HostReportRequest(1))
     assert follower.host.reporter.size_of(1) == 2500 * ROW_BYTES
-    assert follower.host.measuring.is_idle
-
-
-def test_a_guess_beside_shards_of_known_size_is_measured_because_it_includes_their_overhead():
-    planned = Planned(Partitioning.HASH, shards=2, reshaping=False)
-    planned.put(names(2400))
-    planned.cluster.leader_of(1).host.voters[1].machine.adopt_size(SizeEstimate(None))
-    assert planned.shards()[0].is_measuring
-    planned.cluster.run(0.5)
-    assert planned.size() == 2400 * ROW_BYTES
 
 
 def test_each_cancelled_split_doubles_the_wait_up_to_a_limit():

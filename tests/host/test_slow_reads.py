@@ -134,22 +134,15 @@ def test_all_replicas_expire_the_same_keys_and_a_slow_leader_proposes_small_entr
     assert min(rows) == (ROUND_ROWS_MIN if leader_read_us else cluster.config.limits.expiry_rows_max)
 
 
-def test_a_measurement_finds_every_key():
+def test_sizes_and_a_measurement_read_nothing_even_after_a_restart():
     cluster = ColdCluster()
     cluster.write(put(b"\0\1other slot"))
+    reading_us = [process.store.reading_us for process in cluster.processes.values()]
     reply = cluster.submit(MeasureRequest(request_id=900, shard=1, timeout_ms=9000))
-    cluster.run(5)
+    cluster.settle()
     assert reply().keys == KEYS + 1
-
-
-def test_an_interrupted_size_sample_is_taken_again():
-    cluster = ColdCluster()
     process = cluster.crash(1)
     process.start(cluster.now_us)
-    sizes = process.host.reporter._sizes
-    assert sizes.estimate(1 << 20, cluster.shard_map, cluster.now_us).keys() == {1, 2, 3}
-    assert process.store.reading_us <= 3 * TIME_SLICE_US
-    process.store.read_us = 0
-    cluster.turn(process)
-    exact = cluster.processes[2].host.voters[1].machine.size.size_bytes
-    assert sizes.estimate(1 << 20, cluster.shard_map, cluster.now_us) == dict.fromkeys((1, 2, 3), exact)
+    sizes = process.host.reporter._sizes.estimate(1 << 20, cluster.now_us)
+    assert sizes[2] == sizes[3] == cluster.processes[2].host.voters[2].machine.estimate_size() > 0
+    assert [process.store.reading_us for process in cluster.processes.values()] == reading_us

@@ -76,7 +76,6 @@ class Compaction:
         """The current size above which a shard's log is compacted."""
         self.retained_bytes_max = context.config.limits.host_log_bytes_max
         """The current upper limit for one log, including the entries that are retained for other replicas."""
-        self._state_bytes = 0
         """The size of all shards on disk, which bounds that of a shard whose own size is unknown."""
         self._log_entries_max: int | None = None
         """The number of entries above which a log is compacted, while all logs exceed ``host_log_entries_max``."""
@@ -147,7 +146,7 @@ class Compaction:
 
     def space_measured(self, usage: DiskUsage) -> bool:
         """Derive the limit for all logs from the disk usage. Returns whether it is below ``host_log_bytes_max``."""
-        limits, self._state_bytes = self._limits, usage.state_bytes
+        limits = self._limits
         bytes_max = max(FreeSpace(usage, limits).for_logs() // _DISK_BYTES_OF_LOG, limits.host_log_bytes_min)
         self._logs_bytes_max = min(bytes_max, limits.host_log_bytes_max)
         return bytes_max < limits.host_log_bytes_max
@@ -205,14 +204,11 @@ class Compaction:
         return min(log.log_bytes, log.log_bytes * (log.last_index - index) // max(1, _length_of(log)))
 
     def _snapshot_bytes(self, shard: ShardId) -> int:
-        """Estimate the size of the shard's next snapshot. A restarted learner knows only the growth of its shards."""
+        """Estimate the size of the shard's next snapshot."""
         replica = self._replicas.get(shard)
         if replica is None:
             return 0
-        size, sent_bytes = replica.machine.size, self._snapshots.sent_bytes.get(shard, 0)
-        if size.size_bytes is None:
-            return sent_bytes + max(0, size.growth_bytes) if sent_bytes else self._state_bytes
-        return max(size.size_bytes, sent_bytes)
+        return max(replica.machine.reader.sample(shard).size_bytes, self._snapshots.sent_bytes.get(shard, 0))
 
     def _wanted_index(self, replica: Replica, followers: _Needs, learners: _Needs) -> Index:
         """Return the last index to drop, which is below the log's first index if nothing can be dropped."""

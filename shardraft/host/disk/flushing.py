@@ -16,7 +16,6 @@ from shardraft.host.turn import StateBatch
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
 from shardraft.kv.cuts.cut import NO_LIMIT
 from shardraft.kv.dead_rows import DeadRows
-from shardraft.kv.size import SAMPLE_KEYS_MAX
 from shardraft.kv.state_machine import LOOKUP_BYTES, MachineImage
 from shardraft.types import Index, ShardId
 
@@ -39,8 +38,6 @@ _BUFFERS_WITHOUT_SPACE: Final = 3
 """How many write buffers a host fills if it cannot flush. A crash can leave a little over two in the log."""
 _IMAGE_BYTES: Final = 64 << 10
 """The fixed cost of flushing one image, as an equivalent number of buffered bytes."""
-_SAMPLED_BYTES: Final = 4096
-"""Capturing an image also looks up about one key per this many buffered bytes, to estimate the shard's size."""
 _PAST_ITEM_BYTES: Final = 1024
 """Encoding this much of a past costs as much as one of ``CAPTURED_ITEMS_MAX``."""
 _APPLIED_ENTRY_BYTES: Final = 32 << 10
@@ -257,7 +254,6 @@ class Flusher:
             if replica is not None:  # Otherwise it was suspended or removed meanwhile.
                 machine = replica.machine
                 items += IMAGE_ITEMS + machine.session_count + machine.transactions.unencoded_items
-                items += min(machine.buffer_bytes // _SAMPLED_BYTES, SAMPLE_KEYS_MAX)
                 flush.replicas.append(replica)
                 flush.images.append(replica.begin_flush(flush.history_bytes_max))
                 items += len(flush.images[-1].state.past) // _PAST_ITEM_BYTES

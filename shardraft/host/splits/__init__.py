@@ -4,8 +4,8 @@
 - ``durations``: measures how long transactions stay open, which decides how long a split waits for them.
 - ``local``: every replica executes a committed split, and creates the child.
 - ``guards``: checks for an unfinished split, during which the parent's replicas must not change.
-- ``sizes``: reports each local shard's estimated size (``kv.size``), and decides which shards need a measurement.
-- ``measuring``: walks a shard's keys to find its size and its middle.
+- ``sizes``: reports each local shard's estimated size.
+- ``measuring``: finds a shard's middle in the sample of its keys (``kv.sample``).
 - ``load``: counts a leader's operations, and finds a boundary at which a split would reduce them.
 - ``timers``: the planner's cooldown after a split, and its backoff after a cancelled one.
 

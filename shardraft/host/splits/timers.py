@@ -34,12 +34,9 @@ class SplitTimers:
         self._retries: dict[ShardId, tuple[int, int]] = {}
         """For each shard, the length of its latest backoff in milliseconds, and the time at which that backoff ends."""
 
-    def review(self, now_us: int) -> bool:
-        """Start the timers for completed and cancelled splits. Returns whether a local shard was split since the last
-        call.
-        """
+    def review(self, now_us: int) -> None:
+        """Start the timers for completed and cancelled splits."""
         before, self._seen = self._seen, {}
-        has_split = False
         for shard, voter in self._voters.items():
             machine = voter.machine
             if voter.awaits_split_state:
@@ -47,7 +44,6 @@ class SplitTimers:
             self._seen[shard] = machine.epoch, machine.key_range.end, machine.lineage
             epoch, end, lineage = before.get(shard, self._seen[shard])
             if end != machine.key_range.end:
-                has_split = True
                 self._retries.pop(shard, None)
                 for half in (shard, machine.splits.child):
                     self._together_until_us[half] = now_us + 1000 * self._config.split_cooldown_ms
@@ -56,7 +52,6 @@ class SplitTimers:
                 doubled_ms = 2 * self._retries.get(shard, (0, 0))[0]
                 wait_ms = min(doubled_ms or _FIRST_RETRY_POLLS * self._config.poll_ms, self._config.target_backoff_ms)
                 self._retries[shard] = wait_ms, now_us + 1000 * wait_ms
-        return has_split
 
     def together_ms(self, shard: ShardId, now_us: int) -> int:
         return max(0, self._together_until_us.get(shard, 0) - now_us) // 1000

@@ -133,7 +133,7 @@ def test_a_snapshot_still_explains_a_backlog_after_its_shard_has_shrunk():
     cluster.join(learner, room=1.4)
     cluster.run(seconds=1)
     cluster.wait(*[cluster.delete(key) for key in keys_by_shard(cluster)[2]])
-    cluster.run_until(lambda: cluster.host(1).replicas[2].machine.size.size_bytes < VALUE_BYTES)
+    cluster.run_until(lambda: cluster.host(1).replicas[2].machine.estimate_size() < VALUE_BYTES)
     assert not cluster.installs[learner, 2]
     cluster.require_current(learner)
 
@@ -172,7 +172,7 @@ def test_evenly_loaded_shards_do_not_excuse_each_others_backlogs():
 def test_a_learner_that_has_grown_from_empty_knows_the_size_of_its_shards():
     """It sends no snapshot, and so has no other measure, if its child copies from a neighbor."""
     cluster, _, _ = small_beside_large("learner")
-    sizes = [cluster.host(host).replicas[2].machine.size.size_bytes for host in (1, 101)]
+    sizes = [cluster.host(host).replicas[2].machine.estimate_size() for host in (1, 101)]
     assert sizes[1] == pytest.approx(sizes[0], rel=0.1)
 
 
