@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from shardraft.kv.commands import Stored
-from shardraft.kv.records import row_bytes
+from shardraft.kv.records import encode_record
 from shardraft.kv.sample import RESOLUTION_MAX
 from tests.contracts.store_splits import CHILD, HIGH, LOW, PARENT, prepare_split
 from tests.contracts.store_world import StoreFixtures, flush, send_snapshot, started, state_at
 
 
 def sizes_of(items):
-    return {key: row_bytes(key, stored) for key, stored in items.items()}
+    return {key: len(key) + len(encode_record(key, stored)) for key, stored in items.items()}
 
 
 def table(numbers, value_bytes=100):
