@@ -36,6 +36,8 @@ class ForgetfulDisk:
         self._synced.add(os.fstat(descriptor).st_ino)
 
     def _advise(self, descriptor: int, offset: int, size: int, advice: int) -> None:
+        if advice == os.POSIX_FADV_RANDOM:
+            return
         assert (offset, size, advice) == (0, 0, os.POSIX_FADV_DONTNEED)
         path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
         held = self._held / path.relative_to(self._directory)
