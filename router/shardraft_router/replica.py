@@ -55,6 +55,9 @@ class Replica:
       former also accounts for earlier reads from the router's in-memory replicas;
     - with ``Linearizable()`` or ``Bounded(0)``, never.
 
+    Unless it was opened with ``whole=False``, no state in memory has half of a transaction. While a transaction stays
+    half written, the replica keeps its last whole state, whose age grows.
+
     In a healthy cluster, the age stays below ``age_seconds_max``, which must be at least 0.1. For that, an idle replica
     receives three to six small messages per ``age_seconds_max``, and at least one per second, from the nearest learners
     or voters. It sends a request for each message only if those hosts are distant, or for ten seconds after a causal

@@ -11,6 +11,8 @@ from shardraft.errors import InvalidArgument
 from shardraft.octets.functions import crc32
 
 WATCH_TOKEN: Final = b"w"
+WATCH_TOKEN_WITH_RUNS: Final = b"x"
+"""Routers before 0.12.0 refuse this kind. They would repeat its delivered parts, or ignore the rest of its group."""
 _URL_SAFE: Final = bytes.maketrans(b"+/", b"-_")
 _CHECKSUM: Final = struct.Struct("<I")
 

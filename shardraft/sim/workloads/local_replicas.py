@@ -1,6 +1,7 @@
 """Routers read from in-memory replicas (``router.open_replica``) while clients write batches to the same keys.
 
-A local replica must always hold a shard's exact state after some entry, and must be as fresh as it claims.
+A local replica must be as fresh as it claims. If it uses cuts, each of its states must be whole. Otherwise it must hold
+each shard's exact state after some entry.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ import attrs
 
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT
 from shardraft.requests import Consistency
-from shardraft.shards.keyspace import user_key
+from shardraft.shards.keyspace import prefix_range, user_key
+from shardraft.sim.checks.whole_streams import CommittedChanges, WholeStreamCheck
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import vary_router
@@ -22,6 +24,7 @@ from shardraft_router.core.calls import UNPROVED_US, AtomicCall, Call
 from shardraft_router.core.freshness import Demand, Freshness, decode_token
 from shardraft_router.core.watches.local_replica import LocalReplica, ReplicaOptions
 from shardraft_router.core.watches.replica_store import ReplicaShard
+from shardraft_router.core.watches.whole_replica import WholeReplica
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World
@@ -33,19 +36,28 @@ _CATCH_UP_US: Final = 30_000_000
 _CAUSAL: Final = Demand(is_causal=True)
 
 
+def uses_cuts(replica: LocalReplica) -> bool:
+    return isinstance(replica, WholeReplica) and replica.uses_cuts
+
+
 class ReplicaUser:
     """A router with one open local replica."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: World, random: Random, committed: CommittedChanges) -> None:
         limits = attrs.evolve(
             vary_router(random, world.config),
             rho_ppm=max(1, world.config.raft.rho_ppm),
             page_entries_max=random.choice((2, 5, 1024)),
             batch_operations_max=64,
             watch_hold_ms=200,
+            watch_backlog_bytes_max=random.choice((300, 1 << 20)),
         )
         self._world = world
         self._random = random
+        self._committed = committed
+        self.transactions_checked = 0
+        self._shown: dict[bytes, Revision] = {}
+        """The revision at which the replica has last shown each key."""
         self.seen: dict[ShardId, Revision] = {}
         """For each shard, the highest revision that this router has written or read."""
         self.indexes: dict[ShardId, Index] = {}
@@ -65,15 +77,35 @@ class ReplicaUser:
     def open(self) -> LocalReplica:
         age_us = self._random.choice((100_000, 300_000, 1_000_000))
         policies: list[Freshness] = [Demand(age_us), Consistency.STALE]
-        options = ReplicaOptions(self._random.choice(_PREFIXES), self._random.choice(policies), age_us)
-        self.indexes = {}
+        prefix, is_whole = self._random.choice(_PREFIXES), self._random.random() < 0.8
+        options = ReplicaOptions(prefix, self._random.choice(policies), age_us, is_whole=is_whole)
+        self.indexes, self._shown = {}, {}
         replica = self.client.core.open_replica(options, lambda: None)
+        wholeness = WholeStreamCheck(self._world, self._committed, prefix_range(prefix))
+        replica.on_update = lambda: self._check_whole(replica, wholeness)
         self.client.pump()
         return replica
 
+    def _check_whole(self, replica: LocalReplica, wholeness: WholeStreamCheck) -> None:
+        if not replica.is_loaded:
+            return
+        committed = self._committed
+        committed.refresh()
+        state = {key: revision for shard in replica.shards.values() for key, revision in shard.revisions.items()}
+        for key, revision in state.items():
+            if revision < self._shown.get(key, 0):
+                raise SimulationFailure(f"a local replica went back to revision {revision} of {key!r}")
+            if uses_cuts(replica):
+                wholeness.reflects(key, self._shown.get(key, 0), revision)
+        self._shown.update(state)
+        self.transactions_checked += wholeness.check(
+            "a local replica", lambda key: state.get(key) or committed.last_absence(key)
+        )
+
     def _completed(self, call: Call) -> None:
         if isinstance(call, AtomicCall) and call.error is None:
-            self.saw(self._world.shard_map.shard_of(call.keys[0]).shard, max(call.revisions))
+            for key, revision in zip(call.keys, call.revisions, strict=True):
+                self.saw(self._world.shard_map.shard_of(key).shard, revision)
 
     def saw(self, shard: ShardId, revision: Revision) -> None:
         self.seen[shard] = max(revision, self.seen.get(shard, 0))
@@ -83,14 +115,17 @@ class ReplicaWorkload:
     """The clients of ``--local-replicas``, and their checks."""
 
     def __init__(self, world: World) -> None:
-        self.counts = dict.fromkeys(["local_states", "local_ages", "local_tokens", "local_reloads"], 0)
+        self.counts = dict.fromkeys(
+            ["local_states", "local_ages", "local_tokens", "local_reloads", "local_transactions"], 0
+        )
         self._world = world
         self._random = Random(f"local replicas {world.options.seed}")
+        self._committed = CommittedChanges(world)
         self._observer = AgeObserver(world)
         self._users: list[ReplicaUser] = []
 
     def start(self) -> None:
-        self._users = [ReplicaUser(self._world, self._random) for _ in range(_ROUTERS)]
+        self._users = [ReplicaUser(self._world, self._random, self._committed) for _ in range(_ROUTERS)]
         self._step()
 
     def _step(self) -> None:
@@ -123,7 +158,9 @@ class ReplicaWorkload:
         random = self._random
         tag, value = random.randrange(3), b"at %d" % self._world.agenda.now_us
         writes: list[tuple[int, bytes, bytes, int]] = []
+        spans_tags = random.random() < 0.3
         for number in random.sample(range(10), 5):
+            tag = random.randrange(3) if spans_tags else tag
             kind = random.choice((PUT, PUT, DELETE))
             writes.append((kind, b"flags/{%d}%d" % (tag, number), value if kind == PUT else b"", ANY_REVISION))
         client.track(client.core.write_atomic(writes, client.clock.now_us() + 1_000_000))
@@ -152,12 +189,19 @@ class ReplicaWorkload:
         for key in sorted(keys):
             found = shard.revisions.get(key, 0), replica.store.values.get(key)
             expected = oracle.at(self._world.shard_map.routing_key(key), shard.index)
-            if found != expected:
+            if found != expected and not (uses_cuts(replica) and self._is_later(key, found, expected[0])):
                 raise SimulationFailure(
                     f"a local replica shows a state that never existed: {key!r} is at revision {found[0]}, "
                     f"but shard {shard.shard} had revision {expected[0]} at index {shard.index}"
                 )
             user.saw(shard.shard, found[0])
+
+    def _is_later(self, key: bytes, found: tuple[Revision, bytes | None], revision: Revision) -> bool:
+        """Return whether ``found`` is a committed version of ``key`` after ``revision``."""
+        self._committed.refresh()
+        if found[1] is None:
+            return self._committed.last_absence(key) > revision
+        return found[0] > revision and self._committed.values.get((key, found[0])) == found[1]
 
     def _check_age(self, user: ReplicaUser, shard: ReplicaShard) -> None:
         replica, now_us = user.replica, user.client.clock.now_us()
@@ -193,6 +237,8 @@ class ReplicaWorkload:
 
     def _close(self, user: ReplicaUser) -> None:
         self.counts["local_reloads"] += user.replica.reloads
+        self.counts["local_transactions"] += user.transactions_checked
+        user.transactions_checked = 0
         user.replica.close()
 
     def stop(self) -> None:

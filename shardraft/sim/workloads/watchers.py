@@ -1,12 +1,11 @@
 """Clients that watch and follow keys during faults, and the check that they receive each change once and in order.
 
-The consumers stall, stop, and resume from their tokens in any of the routers. The clients also write batches, expiring
-keys, and additions to one counter. Some resumed watches share their poll with a watch that is denied.
+The consumers stall, stop, and resume from their tokens in any of the routers. The clients also write batches,
+transactions, expiring keys, and additions to one counter. Some resumed watches share their poll with a denied watch.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right, insort
 from collections import Counter
 from random import Random
 from typing import TYPE_CHECKING, Final
@@ -14,9 +13,10 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from shardraft.errors import Compacted, PermissionDenied
-from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT
 from shardraft.requests import Consistency
-from shardraft.shards.keyspace import KeyRange, prefix_range, user_key
+from shardraft.shards.keyspace import KeyRange, prefix_range
+from shardraft.sim.checks.whole_streams import CommittedChanges, WholeStreamCheck
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import REGION_ROUND_TRIPS_US
@@ -25,7 +25,7 @@ from shardraft.types import Revision, ShardId
 from shardraft_router.core.calls import UNPROVED_US
 from shardraft_router.core.counters import AddCall
 from shardraft_router.core.watches.cohorts import Change, Watcher
-from shardraft_router.core.watches.positions import WatchPosition, decode_token, encode_token
+from shardraft_router.core.watches.positions import Progress, decode_token, encode_token
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 _COUNTER: Final = b"watched-count"
 _BATCH: Final = tuple([b"watched-{batch}%d" % number for number in range(7)])
 """Keys that are only written together, with equal values."""
+_SPREAD: Final = tuple([b"%s-spread%d" % (prefix, n) for prefix in (b"watched", b"hot") for n in range(5)])
+"""Keys that transactions across shards write, delete or only check. Most watchers see only some of them."""
 _WATCHED: Final = (
     KeyRange(),
     prefix_range(b"hot-"),
@@ -50,39 +52,6 @@ _CONSUMERS: Final = 5
 _CATCH_UP_US: Final = 30_000_000
 
 
-class CommittedChanges:
-    """Every committed version of every user key, collected from the oracles."""
-
-    def __init__(self, world: World) -> None:
-        self._world = world
-        self._taken: dict[ShardId, int] = {}
-        self.revisions: dict[bytes, list[Revision]] = {}
-        self.values: dict[tuple[bytes, Revision], bytes | None] = {}
-        world.split_listeners.append(self._was_split)
-
-    def _was_split(self, parent: ShardId, child: ShardId) -> None:
-        # The parent's oracle has moved some of its changes to the child's oracle, so read its list again.
-        self._taken[parent] = 0
-
-    def refresh(self) -> None:
-        shard_map = self._world.shard_map
-        for shard in shard_map.shards:
-            changes = self._world.invariants.oracle(shard.shard).changes
-            taken = self._taken.get(shard.shard, 0)
-            for routing_key, revision, value in changes[taken:]:
-                key = user_key(routing_key, shard_map.partitioning)
-                if (key, revision) not in self.values:
-                    self.values[key, revision] = value
-                    insort(self.revisions.setdefault(key, []), revision)
-            self._taken[shard.shard] = len(changes)
-
-    def last_at(self, key: bytes, revision: Revision) -> Revision:
-        """Return the revision of the last change of ``key`` at or before ``revision``, or 0 if there is none."""
-        revisions = self.revisions.get(key, [])
-        count = bisect_right(revisions, revision)
-        return revisions[count - 1] if count else 0
-
-
 class Consumer:
     """One application loop that consumes the changes of a key range, across a series of resumed watches."""
 
@@ -94,7 +63,11 @@ class Consumer:
         self._keys = random.choice(_WATCHED)
         self._follows = random.random() < 0.3
         self._policy = Consistency.STALE if self._follows and workload.policy_random.random() < 0.5 else None
-        self._began: WatchPosition | None = None
+        self._is_whole = workload.transaction_random.random() < 0.85
+        self._wholeness = WholeStreamCheck(world, workload.committed, self._keys)
+        self._must_be_whole = False
+        """Whether the router used cuts before it received the changes in the backlog."""
+        self._began: Progress | None = None
         self._seen: dict[bytes, tuple[Revision, bytes | None]] = {}
         """The last revision and value received for each key. Preserved when a watch is resumed from a token."""
         self._is_woken = False
@@ -105,18 +78,24 @@ class Consumer:
     def _open(self, token: str | None) -> Watcher:
         if token is None:
             self._began, self._seen = None, {}
+            self._wholeness = WholeStreamCheck(self._world, self._committed, self._keys)
         self._token = token
         self._client = self._random.choice(self._workload.clients)
+        self._must_be_whole = self._is_whole and self._client.core.uses_cuts
         self._world.agenda.after(0, self._client.pump)
         if token is not None:
             self._workload.maybe_open_denied(self._client, self._watcher)
         return self._client.core.watches.open(
-            self._keys, self._wake, token=token, follows=self._follows, policy=self._policy
+            self._keys, self._wake, token=token, follows=self._follows, policy=self._policy, is_whole=self._is_whole
         )
 
     def _wake(self) -> None:
         if self._began is None and self._watcher.is_started:
-            self._began = self._watcher.floor
+            self._began = self._watcher.progress()
+            if self._must_be_whole and not self._follows:
+                self._committed.refresh()
+                for key in filter(self._keys.holds, self._committed.revisions):
+                    self._wholeness.reflects(key, self._committed.last_at(key, self._known(key)) - 1, self._known(key))
             self._workload.counts["stale_listings"] += self._policy is not None
         if not self._is_woken:
             self._is_woken = True
@@ -138,6 +117,9 @@ class Consumer:
                 return
         if has_batch:
             self._check_batch()
+        if not watcher.rest:
+            self._workload.counts["transactions_watched"] += self._wholeness.check("a watch", self._newest_possible)
+        self._must_be_whole = self._is_whole and self._client.core.uses_cuts
         if self._policy is not None and watcher.is_started and watcher.error is None and self._restarts():
             self._check_position()
             watcher.close()
@@ -169,6 +151,8 @@ class Consumer:
             raise SimulationFailure(f"{reported} twice or out of order")
         if not self._follows and committed.last_at(key, revision - 1) > self._known(key):
             raise SimulationFailure(f"a watcher missed {key!r} at revision {committed.last_at(key, revision - 1)}")
+        if self._must_be_whole:
+            self._wholeness.reflects(key, self._known(key), revision)
         self._seen[key] = (revision, change.value)
         self._workload.counts["changes_watched"] += 1
 
@@ -184,7 +168,17 @@ class Consumer:
     def _known(self, key: bytes) -> Revision:
         if key in self._seen:
             return self._seen[key][0]
-        return 0 if self._began is None or self._follows else self._began.at(self._world.shard_map.routing_key(key))
+        if self._began is None or self._follows:
+            return 0
+        routing_key = self._world.shard_map.routing_key(key)
+        parts = [(first, last) for keys, first, last in self._began.parts if keys.holds(routing_key)]
+        written = [made for first, last in parts if (made := self._committed.last_at(key, last)) >= first]
+        return max([self._began.position.at(routing_key), *written])
+
+    def _newest_possible(self, key: bytes) -> Revision:
+        """Return the revision of ``key`` in this consumer's state. A listing has none for an absent key."""
+        is_absent = key not in self._seen or self._seen[key][1] is None
+        return max(self._known(key), self._committed.last_absence(key) if self._follows and is_absent else 0)
 
     def _lacks(self, key: bytes, revision: Revision) -> bool:
         """Returns whether this consumer has missed the change of ``key`` at ``revision``.
@@ -241,6 +235,7 @@ class WatchWorkload:
         self._world = world
         self._random = Random(f"watchers {world.options.seed}")
         self.policy_random = Random(f"stale listings {world.options.seed}")
+        self.transaction_random = Random(f"watched transactions {world.options.seed}")
         self._denial_random = Random(f"denied watches {world.options.seed}")
         self._consumers: list[Consumer] = []
         self._additions: list[AddCall] = []
@@ -255,7 +250,7 @@ class WatchWorkload:
                 vary_router(self._random, world.config),
                 page_entries_max=pick((2, 5, 1024)),
                 watch_hold_ms=pick((200, 1_000)),
-                watch_backlog_bytes_max=pick((2_000, 1 << 20)),
+                watch_backlog_bytes_max=pick((300, 2_000, 1 << 20)),
                 rho_ppm=max(1, world.config.raft.rho_ppm),
             )
             self.clients.append(world.add_client(limits))
@@ -301,8 +296,21 @@ class WatchWorkload:
             client.track(
                 client.core.put_many(keys, [b"at %d" % world.agenda.now_us] * 7, deadline_us, random.choice((0, 300)))
             )
+        self._write_across_shards(client, deadline_us)
         client.pump()
         world.agenda.after(random.randrange(250_000), self._write)
+
+    def _write_across_shards(self, client: SimClient, deadline_us: int) -> None:
+        """Start transactions that overlap in time, so that some parts are released above others."""
+        random, value = self.transaction_random, b"at %d" % self._world.agenda.now_us
+        operations_max = min(client.core.limits.batch_operations_max, self._world.config.limits.batch_operations_max)
+        for _ in range(random.choice((0, 0, 1, 4))):
+            keys = random.sample(_SPREAD, min(operations_max, random.choice((2, 3))))
+            kinds = [PUT, random.choice((PUT, PUT, DELETE)), KEEP][: len(keys)]
+            writes = [
+                (kind, key, b"" if kind != PUT else value, ANY_REVISION) for kind, key in zip(kinds, keys, strict=True)
+            ]
+            client.track(client.core.write_atomic(writes, deadline_us))
 
     def require_changes(self) -> None:
         """Check that after healing every watcher catches up, and that each addition was applied to the counter once."""

@@ -1,4 +1,4 @@
-"""A model of cuts, which make reads and streams whole. README.md has the protocol.
+"""A model of cuts, which make reads and streams whole. docs/protocol/cuts.md has the protocol.
 
 - ``world``: the shards' logs, with batches, two-phase commit, splits and a rising feature level.
 - ``oracle``: what is whole, judged only by the order of each key's versions.

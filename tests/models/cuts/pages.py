@@ -14,49 +14,79 @@ class Change:
     version: int
     """Stands for the value. Only the oracle reads it."""
     revision: int
-    index: int
+
+
+@attrs.frozen(eq=False)
+class Part:
     write: Write
-    """Stands for the transaction's number, so it is only compared."""
+    """Stands for the transaction's id, so it is only compared."""
     lock_point: dict
-    """For a write without one, its own entry."""
-    is_part: bool
+    name: int
+    index: int
+    first: int
+    last: int
+
+
+@attrs.frozen
+class Position:
+    name: int
+    index: int
+    holds: frozenset = frozenset()
+
+    def has_passed(self, write, name, index):
+        return (name < self.name or index <= self.index) and write not in self.holds
 
 
 @attrs.frozen
 class Page:
-    changes: list
+    segments: list
+    """For each entry with watched changes: its part or None, and those changes."""
     revision: int
-    index: int
-    holds: set
-    """The transactions that held a watched key exclusively at ``index``."""
+    position: Position
+    """The product sends this only to a cursor that awaits something, so the stream ignores it otherwise."""
 
 
-def read_page(shard, applied, keys, after_revision, weakening):
-    """Return the next changes of ``keys`` at a replica, as whole entries."""
-    changes, index = [], applied
-    while shard.log[index].revision > after_revision:
+def read_page(shard, applied, cursor, is_full, weakening):
+    """Return the next changes of a cursor at a replica. A full cursor gets only the parts that it awaits."""
+    segments, index = [], applied
+    while shard.log[index].revision > cursor.revision:
         index -= 1
-    while index < applied and len(changes) + WRITTEN_KEYS_MAX <= PAGE_CHANGES_MAX:
+    while not is_full and index < applied and _count(segments) + WRITTEN_KEYS_MAX <= PAGE_CHANGES_MAX:
         index += 1
-        changes += [change for change in _changes_at(shard, index, keys) if change.revision > after_revision]
-    holds = shard.log[applied if weakening is Weakening.PAGE_HAS_ONLY_PRESENT_HOLDS else index].holds
-    held = {write for write, hold in holds.items() if hold.exclusive & keys}
-    return Page(changes, shard.log[index].revision, index, held)
-
-
-def read_part(shard, applied, keys, after_index, write):
-    """Return the changes of one transaction, or None if the replica has not written its part."""
-    for index in range(after_index + 1, applied + 1):
-        if shard.log[index].write is write:
-            return _changes_at(shard, index, keys)
-    return None
-
-
-def _changes_at(shard, index, keys):
-    entry = shard.log[index]
-    lock_point = entry.lock_point or {entry.span.start: index}
-    return [
-        Change(key, entry.versions[key], revision, index, entry.write, lock_point, bool(entry.lock_point))
-        for key, revision in entry.changes.items()
-        if key in keys
+        segments += _segments_at(shard, index, cursor, weakening)
+    # A replica knows only its present holds. It derives the others from the later parts in its history.
+    name = shard.log[min(index + 1, applied)].span.start
+    later = [
+        (part, changes)
+        for at in range(index + 1, applied + 1)
+        for part, changes in _segments_at(shard, at, cursor, weakening)
+        if part and part.name == name and part.lock_point[name] <= index
     ]
+    present = shard.log[applied].holds.items()
+    holds = {write for write, hold in present if hold.index <= index and hold.exclusive & cursor.keys}
+    if weakening is not Weakening.PAGE_HAS_ONLY_PRESENT_HOLDS:
+        holds |= {part.write for part, _ in later}
+    if is_full and weakening is not Weakening.LIMIT_FETCHES_NO_PARTS:
+        segments = [(part, changes) for part, changes in later if any(part.write is each[0] for each in cursor.awaited)]
+    return Page(segments, max(cursor.revision, shard.log[index].revision), Position(name, index, frozenset(holds)))
+
+
+def _count(segments):
+    return sum(len(changes) for _, changes in segments)
+
+
+def _segments_at(shard, index, cursor, weakening):
+    entry = shard.log[index]
+    changes = [
+        Change(key, entry.versions[key], revision)
+        for key, revision in entry.changes.items()
+        if key in cursor.keys and revision > cursor.revision
+    ]
+    if not changes:
+        return []
+    lock_point, name = entry.lock_point, entry.span.start
+    is_divided = entry.span != cursor.span and weakening is not Weakening.DIVIDED_BATCH_IS_NO_PART
+    if not lock_point and is_divided and not entry.write.is_plain:
+        lock_point = {name: index}
+    first = shard.log[index - 1].revision + 1
+    return [(Part(entry.write, lock_point, name, index, first, entry.revision) if lock_point else None, changes)]

@@ -62,6 +62,8 @@ class Mirror:
             yield
             if world.random.random() < 0.02 or world.is_quiet:
                 unreachable = None if world.is_quiet else world.random.choice([None, None, *world.shards])
+            if world.random.random() < 0.005 and not world.is_quiet:
+                self.stream.regroup(world.maps[-1])
             cursor = world.random.choice(self.stream.cursors)
             if cursor.shard is not unreachable:
                 self.stream.poll(cursor)
@@ -100,7 +102,7 @@ class Mirror:
     def _resume(self, token):
         self.stream = Stream(self.world, token, self.limit)
         self.counts["tokens with delivered parts"] += bool(token.delivered)
-        self.counts["tokens inside a group"] += bool(token.group_end)
+        self.counts["tokens inside a group"] += bool(token.rest)
         self.counts["tokens behind a split"] += any(
             cursor.revision < cursor.shard.log[cursor.shard.born].revision for cursor in self.stream.cursors
         )
@@ -108,8 +110,9 @@ class Mirror:
     def _check_limit(self):
         cursors = self.stream.cursors
         self.counts["polls at the limit"] += self.stream.is_at_limit
-        allowed = self.limit + PAGE_CHANGES_MAX + WRITTEN_KEYS_MAX * len(cursors)
-        if any(len(cursor.held) > allowed for cursor in cursors):
+        # Beyond the limit, each cursor may hold a page, and a part that it has fetched alone.
+        allowed = self.limit + len(cursors) * (PAGE_CHANGES_MAX + WRITTEN_KEYS_MAX)
+        if sum(cursor.held_count for cursor in cursors) > allowed:
             raise Fault("holds too much")
 
 

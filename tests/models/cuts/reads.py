@@ -3,7 +3,7 @@
 from itertools import count
 
 from tests.models.cuts.cut import Cut
-from tests.models.cuts.tokens import Part, Token
+from tests.models.cuts.tokens import Run, Token
 from tests.models.cuts.weakenings import Weakening
 
 POLICIES = ("stale", "causal", "linearizable")
@@ -62,7 +62,7 @@ class Read:
             index, keys = self.cut.indexes[span], self.keys.intersection(span)
             position |= dict.fromkeys(keys, shard.log[index].revision)
             delivered += [
-                Part(span, min(entry.changes.values()), entry.revision)
+                Run(span, min(entry.changes.values()), entry.revision)
                 for entry in shard.log[index + 1 : self._applied[shard] + 1]
                 if entry.lock_point and not keys.isdisjoint(entry.changes) and self.cut.has_part(entry)
             ]

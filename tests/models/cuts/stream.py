@@ -1,11 +1,11 @@
-"""A watcher in the router. It holds changes back until a cut includes them, and then releases them as a group."""
+"""A watcher in the router. It holds changes back until they are whole, and then releases them as a group."""
 
 import attrs
 
-from tests.models.cuts.pages import read_page, read_part
-from tests.models.cuts.tokens import Part, Token
+from tests.models.cuts.pages import Position, read_page
+from tests.models.cuts.tokens import Run, Token
 from tests.models.cuts.weakenings import Weakening
-from tests.models.cuts.world import KEYS, Shard
+from tests.models.cuts.world import FOUNDING_SHARD_KEYS, KEYS, Shard
 
 
 @attrs.define(eq=False)
@@ -16,200 +16,172 @@ class Cursor:
     span: range
     keys: set
     revision: int
-    index: int = -1
-    """A token has no indexes, so the cursor reaches no lock point until its first page."""
-    holds: set = attrs.Factory(set)
-    held: list = attrs.Factory(list)
-    """The changes that no cut has included yet, by revision."""
+    released: int
+    position: Position
+    queue: list = attrs.Factory(list)
+    """The segments between ``released`` and ``revision``, without the parts that were released."""
+    parts: dict = attrs.Factory(dict)
+    """By transaction, each part that has arrived in a page or alone, with those of its changes that are held."""
+    awaited: list = attrs.Factory(list)
 
     @property
     def blocker(self):
-        """The first held change, unless that is a part which was fetched ahead of the pages."""
-        return self.held[0] if self.held and self.held[0].revision <= self.revision else None
+        return next((part for part, _ in self.queue if part), None)
+
+    @property
+    def held_count(self):
+        plain = sum(len(changes) for part, changes in self.queue if not part)
+        return plain + sum(len(changes) for _, changes in self.parts.values())
 
 
 class Stream:
     def __init__(self, world, token, limit):
-        self.world, self.weakening, self.start, self.limit = world, world.weakening, token, limit
-        self.cursors = [
-            Cursor(shard, span, keys, min(token.position[key] for key in keys))
-            for shard, span in world.random.choice(world.maps[-2:]).items()
-            if (keys := token.position.keys() & span)
-        ]
+        self.world, self.weakening, self.limit = world, world.weakening, limit
         self.groups = []
-        """What was released and not delivered yet."""
-        self._staged = []
-        """What a cut has included while the token's group is unfinished."""
-        self._group_end = token.group_end
-        self._delivered = list(token.delivered)
-        self._fetched_ahead = set()
+        """What was released and not delivered yet. A group is a list of runs, each with its changes."""
+        self._delivered = self._released = token
+        self.regroup(world.random.choice(world.maps[-2:]))
 
     @property
     def is_at_limit(self):
-        size = len(self._staged) + sum(len(cursor.held) for cursor in self.cursors)
-        return size > self.limit and self.weakening is not Weakening.NO_LIMIT
+        return sum(each.held_count for each in self.cursors) > self.limit and self.weakening is not Weakening.NO_LIMIT
+
+    def regroup(self, shard_map):
+        """Drop all held changes, and continue after the released ones."""
+        self.cursors, self._collected = [], []
+        for shard, span in shard_map.items():
+            if keys := self._released.position.keys() & span:
+                revision = min(self._released.position[key] for key in keys)
+                has_own_name = self.weakening is Weakening.CHILD_HAS_OWN_NAME_BEFORE_ITS_FIRST_PAGE
+                name = span.start if has_own_name else span.start - span.start % FOUNDING_SHARD_KEYS
+                self.cursors.append(Cursor(shard, span, keys, revision, revision, Position(name, 0)))
 
     def poll(self, cursor):
         """Ask some replica of one shard for whatever the limits allow, and release what that completes."""
-        if sum(map(len, self.groups)) > self.limit:
+        if self.groups and sum(len(changes) for group in self.groups for _, changes in group) > self.limit:
             return  # The watcher is paused. The program ends that, because it can take these groups.
         applied = self.world.some_replica(cursor.shard)
         if cursor.shard.log[applied].span.stop < cursor.span.stop:
-            self._divide(cursor)
-            self._release()
-        elif self.is_at_limit:
-            self._poll_awaited(cursor, applied)
-        else:
-            self._fetch_page(cursor, applied)
+            self.regroup(self.world.maps[-1])
+            return
+        is_full = self.is_at_limit and (bool(cursor.queue) or self.weakening is Weakening.LIMIT_STOPS_ALL_PAGES)
+        page = read_page(cursor.shard, applied, cursor, is_full, self.weakening)
+        cursor.revision = page.revision
+        if self._released.rest:
+            self._collect_rest(page)
+            return
+        if cursor.awaited and page.position.index >= cursor.position.index:
+            cursor.position = page.position
+        for part, changes in page.segments:
+            if part:
+                part, changes = cursor.parts.setdefault(part.write, (part, changes))
+            if changes and not is_full:
+                cursor.queue.append((part, changes))
+        self._release()
 
     def deliver(self):
         """Return the next released change, and whether it ends its group."""
         group = self.groups[0]
-        change = group.pop(0)
-        span = next(cursor.span for cursor in self.cursors if change.key in cursor.keys)
-        if self.weakening is Weakening.DELIVERED_PARTS_HAVE_NO_RANGE:
-            span = range(KEYS)
-        self._delivered.append(Part(span, change.revision, change.revision))
-        if group:
-            self._group_end = self._end_of(group)
-        else:
-            self.groups.pop(0)
-            self._group_end = {}
-        return change, not group
+        done = []
+        while not group[0][1]:
+            done.append(group.pop(0)[0])
+        run, changes = group[0]
+        change = changes.pop(0)
+        rest = [run for run, _ in group]
+        if any(changes for _, changes in group):
+            self._delivered = self._delivered.after([*done, attrs.evolve(run, last=change.revision)], rest)
+            return change, False
+        self._delivered = self._delivered.after(done + rest)
+        self.groups.pop(0)
+        return change, True
 
     def token(self):
         """Return the token after the last delivered change."""
-        position = self._position(self._staged + [change for group in self.groups for change in group])
-        delivered = tuple(
-            part for part in self._delivered if any(position[key] < part.last for key in position.keys() & part.span)
-        )
+        token = self._delivered if self.groups else self._released
+        position, delivered, rest = dict(token.position), token.delivered, token.rest
         if self.weakening is Weakening.TOKEN_PASSES_HELD_CHANGES:
-            position |= {key: part.last for part in delivered for key in position.keys() & part.span}
+            position |= {key: run.last for run in delivered for key in position.keys() & run.span}
         if self.weakening is Weakening.TOKEN_OMITS_DELIVERED_PARTS:
             delivered = ()
-        return Token(position, delivered, {} if self.weakening is Weakening.TOKEN_OMITS_GROUP_END else self._group_end)
+        if self.weakening is Weakening.DELIVERED_PARTS_HAVE_NO_RANGE:
+            delivered = tuple(attrs.evolve(run, span=range(KEYS)) for run in delivered)
+        return Token(position, delivered, () if self.weakening is Weakening.TOKEN_OMITS_REST_OF_GROUP else rest)
 
-    # --- receiving
+    def _collect_rest(self, page):
+        """Keep only the changes that complete the token's group, and release them once all have arrived."""
+        rest = self._released.rest
+        arrived = [change for _, changes in page.segments for change in changes]
+        self._collected += [each for each in arrived if any(run.has(each.key, each.revision) for run in rest)]
+        if all(each.revision >= run.last for run in rest for each in self.cursors if each.keys & set(run.span)):
+            self._collected.sort(key=lambda change: change.revision)
+            self._queue([(run, [each for each in self._collected if run.has(each.key, each.revision)]) for run in rest])
+            self.regroup({cursor.shard: cursor.span for cursor in self.cursors})
 
-    def _fetch_page(self, cursor, applied):
-        page = read_page(cursor.shard, applied, cursor.keys, cursor.revision, self.weakening)
-        if page.index > cursor.index:
-            cursor.revision, cursor.index, cursor.holds = max(cursor.revision, page.revision), page.index, page.holds
-            self._hold(cursor, page.changes)
-            self._release()
-
-    def _poll_awaited(self, cursor, applied):
-        blockers = [each.blocker for each in self.cursors if each.blocker]
-        lacks_index = any(not self._reaches(cursor, cursor.index, change) for change in blockers)
-        lacks_end = self._lacks_group_end(cursor) and self.weakening is not Weakening.LIMIT_IGNORES_GROUP_END
-        awaited = [change.write for change in blockers if change.is_part and change.write in cursor.holds]
-        if awaited and self.weakening is Weakening.LIMIT_PAGES_UP_TO_AWAITED_PART:
-            self._fetch_page(cursor, applied)
-        elif awaited and self.weakening is not Weakening.LIMIT_FETCHES_NO_PARTS:
-            for write in awaited:
-                self._fetch_part(cursor, applied, write)
-        if (lacks_index or lacks_end) and not cursor.blocker and self.weakening is not Weakening.LIMIT_STOPS_ALL_PAGES:
-            self._fetch_page(cursor, applied)
-
-    def _fetch_part(self, cursor, applied, write):
-        changes = read_part(cursor.shard, applied, cursor.keys, cursor.index, write)
-        if changes is not None:
-            cursor.holds = cursor.holds - {write}
-            self._hold(cursor, [change for change in changes if change.revision > cursor.revision])
-            self._fetched_ahead |= {(change.key, change.revision) for change in changes}
-            self._release()
-
-    def _hold(self, cursor, changes):
-        for change in changes:
-            if (change.key, change.revision) not in self._fetched_ahead and not self.start.has(
-                change.key, change.revision
-            ):
-                cursor.held.append(change)
-        cursor.held.sort(key=lambda change: change.revision)
-
-    def _divide(self, cursor):
-        """Replace a cursor that got ``WrongShard`` by one for each shard that has its keys now."""
-        self.cursors.remove(cursor)
-        for shard, span in self.world.maps[-1].items():
-            if keys := cursor.keys.intersection(span):
-                held = [change for change in cursor.held if change.key in keys]
-                holds = {write for write in cursor.holds if write.writes & keys}
-                self.cursors.append(attrs.evolve(cursor, shard=shard, span=span, keys=keys, held=held, holds=holds))
+    def _queue(self, group):
+        before, self._released = self._released, self._released.after([run for run, _ in group])
+        group = [(run, [each for each in changes if not before.has(each.key, each.revision)]) for run, changes in group]
+        if any(changes for _, changes in group):
+            self._delivered = self._delivered if self.groups else before
+            self.groups.append(group)
 
     # --- releasing
 
     def _release(self):
-        cut = {cursor: cursor.index for cursor in self.cursors}
-        while self.weakening is not Weakening.STREAM_IS_NOT_LOWERED and self._lower(cut):
-            pass
-        for cursor in self.cursors:
-            included = [change for change in cursor.held if self._is_in(cut, change)]
-            cursor.held = [change for change in cursor.held if change not in included]
-            self._staged += included
-        if self._staged and not any(self._lacks_group_end(cursor) for cursor in self.cursors):
-            self.groups.append(self._staged)
-            self._staged = []
+        taken = {cursor: [] for cursor in self.cursors}
+        while True:
+            for cursor in self.cursors:
+                while cursor.queue and not cursor.queue[0][0]:
+                    taken[cursor].append(cursor.queue.pop(0))
+            ready = next((each.blocker for each in self.cursors if each.blocker and self._is_ready(each.blocker)), None)
+            if ready is None:
+                break
+            for cursor in self.cursors:
+                part, changes = cursor.parts.get(ready.write, (None, []))
+                if changes:
+                    taken[cursor].append((part, changes))
+                    cursor.parts[ready.write] = (part, [])
+                    cursor.queue = [segment for segment in cursor.queue if segment[0] is not part]
+        self._queue([run for cursor in self.cursors for run in self._runs_of(cursor, taken[cursor])])
+        if self.weakening is not Weakening.POLL_AWAITS_NOTHING:
+            blockers = [cursor.blocker for cursor in self.cursors if cursor.blocker]
+            for cursor in self.cursors:
+                cursor.awaited = [element for part in blockers for element in self._lacks(cursor, part)]
 
-    def _lower(self, cut):
-        """Lower one index to just before a change that is not in the cut. Returns False if there is none."""
-        for cursor in self.cursors:
-            for change in cursor.held:
-                if change.index <= cut[cursor] and not self._is_in(cut, change):
-                    cut[cursor] = change.index - 1
-                    return True
-        return False
+    def _runs_of(self, cursor, segments):
+        before = cursor.released
+        cursor.released = max(before, cursor.blocker.first - 1) if cursor.blocker else cursor.revision
+        above = [(part, changes) for part, changes in segments if part and part.last > cursor.released]
+        above.sort(key=lambda segment: segment[0].first)
+        below = [change for segment in segments if segment not in above for change in segment[1]]
+        runs = [(Run(cursor.span, before + 1, cursor.released), sorted(below, key=lambda change: change.revision))]
+        return runs + [(Run(cursor.span, part.first, part.last), changes) for part, changes in above]
 
-    def _is_in(self, cut, change):
-        heeds_holds = change.is_part and self.weakening is not Weakening.STREAM_IGNORES_HOLDS
-        if heeds_holds and any(change.write in cursor.holds for cursor in cut):
+    def _is_ready(self, part):
+        return not any(self._lacks(cursor, part) or self._blocks(cursor, part) for cursor in self.cursors)
+
+    def _lacks(self, cursor, part):
+        """Return the elements of the lock point that the cursor has not passed."""
+        if part.write in cursor.parts:
+            return []
+        position = cursor.position
+        if self.weakening is Weakening.STREAM_IGNORES_HOLDS:
+            position = attrs.evolve(position, holds=frozenset())
+        elements = [(part.write, name, index) for name, index in self._elements(cursor, part)]
+        return [element for element in elements if not position.has_passed(*element)]
+
+    def _blocks(self, cursor, part):
+        """Return whether the cursor holds another part that precedes a hold of this one."""
+        other = cursor.blocker
+        if not other or other.write is part.write or self.weakening is Weakening.STREAM_IGNORES_BLOCKERS:
             return False
-        if change.is_part and self.weakening is Weakening.STREAM_IGNORES_LOCK_POINTS:
-            return True
-        return all(self._reaches(cursor, index, change) for cursor, index in cut.items())
+        return any(other.name <= name and other.index <= index for name, index in self._elements(cursor, part))
 
-    def _reaches(self, cursor, index, change):
-        """Return whether ``index`` is at or above each element of the lock point that applies to the cursor."""
-        if (
-            not change.is_part
-            and change.key not in cursor.keys
-            and self.weakening is Weakening.BATCH_IGNORES_OTHER_HALF
-        ):
-            return True
-        return all(at <= index for name, at in change.lock_point.items() if self._applies(cursor, name, at))
-
-    def _applies(self, cursor, name, index):
-        if name in cursor.span:
-            return name == cursor.span.start or self.weakening is not Weakening.STREAM_IGNORES_UNSEEN_SPLITS
+    def _elements(self, cursor, part):
+        """Return the elements whose log the cursor may be reading."""
+        lowest = min([cursor.position.name, *([cursor.blocker.name] if cursor.blocker else [])])
+        names = range(lowest, cursor.span.stop)
         if self.weakening is Weakening.CHILD_IGNORES_ANCESTORS:
-            return False
-        if self.weakening is Weakening.ANCESTORS_COUNT_ONLY_IF_WATCHED and all(
-            name not in each.span for each in self.cursors
-        ):
-            return False
-        return index < cursor.shard.ancestors.get(name, 0)
-
-    # --- positions
-
-    def _position(self, undelivered):
-        position = {}
-        for cursor in self.cursors:
-            revision = self._revision_before(cursor, undelivered)
-            position |= {key: max(revision, self.start.position[key]) for key in cursor.keys}
-        return position
-
-    def _revision_before(self, cursor, undelivered):
-        changes = cursor.held + [change for change in undelivered if change.key in cursor.keys]
-        return min([cursor.revision, *(change.revision - 1 for change in changes)])
-
-    def _end_of(self, changes):
-        return {
-            key: max((change.revision for change in changes if change.key in cursor.keys), default=0)
-            for cursor in self.cursors
-            for key in cursor.keys
-        }
-
-    def _lacks_group_end(self, cursor):
-        if not self.start.group_end:
-            return False
-        revision, start = self._revision_before(cursor, []), self.start
-        return any(max(revision, start.position[key]) < start.group_end.get(key, 0) for key in cursor.keys)
+            names = cursor.span
+        if self.weakening is Weakening.STREAM_IGNORES_UNSEEN_SPLITS:
+            names = range(lowest, cursor.span.start + 1)
+        return [(name, index) for name, index in part.lock_point.items() if name in names]

@@ -4,12 +4,15 @@ import attrs
 
 
 @attrs.frozen
-class Part:
+class Run:
     """The revisions ``first`` to ``last`` in ``span``."""
 
     span: range
     first: int
     last: int
+
+    def has(self, key, revision):
+        return key in self.span and self.first <= revision <= self.last
 
 
 @attrs.frozen
@@ -18,10 +21,16 @@ class Token:
     """For each watched key, the revision up to which all changes were delivered. The product stores it by range."""
     delivered: tuple = ()
     """The parts that were delivered above the position."""
-    group_end: dict = attrs.Factory(dict)
-    """Only inside a group: the position that includes the rest of the group."""
+    rest: tuple = ()
+    """Only inside a group: the runs that complete it."""
 
     def has(self, key, revision):
-        return revision <= self.position[key] or any(
-            key in part.span and part.first <= revision <= part.last for part in self.delivered
-        )
+        return revision <= self.position[key] or any(run.has(key, revision) for run in self.delivered)
+
+    def after(self, runs, rest=()):
+        """Return the token of a watch that has also delivered ``runs``."""
+        position, runs = dict(self.position), sorted([*self.delivered, *runs], key=lambda run: run.first)
+        for run in runs:
+            position |= {key: run.last for key, revision in position.items() if run.has(key, revision + 1)}
+        above = [run for run in runs if any(position[key] < run.last for key in position.keys() & run.span)]
+        return Token(position, tuple(dict.fromkeys(above)), tuple(rest))

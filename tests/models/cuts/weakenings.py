@@ -25,8 +25,8 @@ class Weakening(Enum):
 
     # Releases.
     STREAM_IGNORES_HOLDS = auto()
-    STREAM_IGNORES_LOCK_POINTS = auto()
-    STREAM_IS_NOT_LOWERED = auto()
+    STREAM_IGNORES_BLOCKERS = auto()
+    POLL_AWAITS_NOTHING = auto()
     PAGE_HAS_ONLY_PRESENT_HOLDS = auto()
 
     # The start of a stream.
@@ -37,18 +37,16 @@ class Weakening(Enum):
     # Tokens.
     TOKEN_OMITS_DELIVERED_PARTS = auto()
     TOKEN_PASSES_HELD_CHANGES = auto()
-    TOKEN_OMITS_GROUP_END = auto()
+    TOKEN_OMITS_REST_OF_GROUP = auto()
     DELIVERED_PARTS_HAVE_NO_RANGE = auto()
 
     # Streams across splits.
     CHILD_IGNORES_ANCESTORS = auto()
-    ANCESTORS_COUNT_ONLY_IF_WATCHED = auto()
-    BATCH_IGNORES_OTHER_HALF = auto()
+    CHILD_HAS_OWN_NAME_BEFORE_ITS_FIRST_PAGE = auto()
+    DIVIDED_BATCH_IS_NO_PART = auto()
     STREAM_IGNORES_UNSEEN_SPLITS = auto()
 
     # The limit on held changes.
     NO_LIMIT = auto()
     LIMIT_STOPS_ALL_PAGES = auto()
     LIMIT_FETCHES_NO_PARTS = auto()
-    LIMIT_PAGES_UP_TO_AWAITED_PART = auto()
-    LIMIT_IGNORES_GROUP_END = auto()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, TypeAlias
 
 import attrs
 
@@ -15,11 +15,16 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
 from shardraft_router.core.freshness import is_causal_token
 from shardraft_router.core.routing.founding import digest_of, digests_differ
-from shardraft_router.core.sealing import WATCH_TOKEN, seal, unseal, unsealed
+from shardraft_router.core.sealing import WATCH_TOKEN, WATCH_TOKEN_WITH_RUNS, seal, unseal, unsealed
 
 UNWATCHED: Final = (1 << 62) - 1
 """The revision that a ``WatchPosition`` has for keys that are not watched. It is higher than that of any change."""
 
+Run: TypeAlias = tuple[KeyRange, Revision, Revision]
+"""The changes in a range of routing keys from a first revision to a last. The halves of a split share revisions."""
+
+_RUN_COUNTS: Final = struct.Struct("<II")
+_RUN: Final = struct.Struct("<QQHH")
 _PLACEHOLDER: Final = UNWATCHED - 1
 _SCOPE: Final = struct.Struct("<8sI")
 _STEP: Final = struct.Struct("<QH")
@@ -88,6 +93,55 @@ def _of_steps(steps: dict[bytes, Revision]) -> WatchPosition:
     return WatchPosition(tuple(starts), tuple(revisions))
 
 
+@attrs.frozen(slots=True)
+class Progress:
+    """What a watch has delivered: the changes up to ``position``, and the ``parts`` above it.
+
+    Inside a group, ``rest`` has the runs that complete the group. They may overlap what was delivered.
+    """
+
+    position: WatchPosition
+    parts: tuple[Run, ...] = ()
+    rest: tuple[Run, ...] = ()
+
+
+def is_in_runs(runs: Sequence[Run], key: bytes, revision: Revision) -> bool:
+    return any(first <= revision <= last and keys.holds(key) for keys, first, last in runs)
+
+
+def progress_after(position: WatchPosition, runs: Sequence[Run]) -> Progress:
+    """Return the progress of a watch that has also delivered ``runs``. Those that adjoin ``position`` advance it."""
+    if not runs:
+        return Progress(position)
+    starts = sorted({*position.starts, *[run[0].start for run in runs], *[run[0].end for run in runs]})
+    revisions = [position.at(start) for start in starts]
+    for keys, first, last in sorted(runs, key=_first_of):
+        for step in range(bisect_left(starts, keys.start), bisect_left(starts, keys.end) if keys.end else len(starts)):
+            if first - 1 <= revisions[step] < last:
+                revisions[step] = last
+    reached = _of_steps(dict(zip(starts, revisions, strict=True)))
+    return Progress(reached, runs_above(reached, runs))
+
+
+def runs_above(position: WatchPosition, runs: Sequence[Run]) -> tuple[Run, ...]:
+    """Return those of ``runs`` that ``position`` has not passed in all their watched keys."""
+    return tuple(dict.fromkeys([run for run in runs if position.lowest(run[0]) < run[2]]))
+
+
+def _first_of(run: Run) -> Revision:
+    return run[1]
+
+
+def encode_progress(cluster_id: bytes, keys: KeyRange, progress: Progress) -> str:
+    """Encode the resume token of a watch of ``keys``. Without runs, it is the same as that of ``encode_token``."""
+    if not (progress.parts or progress.rest):
+        return encode_token(cluster_id, keys, progress.position)
+    pieces = [_RUN_COUNTS.pack(len(progress.parts), len(progress.rest))]
+    for run, first, last in progress.parts + progress.rest:
+        pieces += (_RUN.pack(first, last, len(run.start), len(run.end)), run.start, run.end)
+    return seal(WATCH_TOKEN_WITH_RUNS, b"".join(pieces + _token_pieces(cluster_id, keys, progress.position)))
+
+
 def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | None) -> str:
     """Encode the resume token of a watch of ``keys``.
 
@@ -126,12 +180,17 @@ def _token_pieces(cluster_id: bytes, keys: KeyRange, position: WatchPosition | N
 
 
 def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> WatchPosition:
-    """Return the position that a watch token encodes.
+    """Return the position of a watch token, up to which all changes were delivered. See ``decode_progress``."""
+    return decode_progress(token, cluster_id, keys).position
+
+
+def decode_progress(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> Progress:
+    """Return what a watch token encodes.
 
     Raises ``InvalidArgument`` if the token is not for this cluster and these keys, and ``Compacted`` if it has no
     position.
     """
-    body = _body_of(token)
+    body, parts, rest = _contents_of(token)
     steps: dict[bytes, Revision] = {}
     founding = 0
     try:
@@ -151,16 +210,38 @@ def decode_token(token: str | bytes, cluster_id: bytes, keys: KeyRange) -> Watch
         raise InvalidArgument(_OTHER_KEYS)
     if b"" not in steps:
         raise Compacted("the token is from the middle of a list of keys, where nothing can resume: follow them again")
-    return _of_steps(steps)
+    return Progress(_of_steps(steps), parts, rest)
 
 
 def check_token_keys(token: str | bytes, keys: KeyRange) -> None:
     """Raise ``InvalidArgument`` unless ``token`` is from a watch of ``keys``, in any cluster."""
-    body = _body_of(token)
+    body = _contents_of(token)[0]
     if len(body) < _SCOPE.size:
         raise InvalidArgument("this is not the token of a watch")
     if _SCOPE.unpack_from(body)[1] != _digest(keys):
         raise InvalidArgument(_OTHER_KEYS)
+
+
+def _contents_of(token: str | bytes) -> tuple[bytes, tuple[Run, ...], tuple[Run, ...]]:
+    """Return a token's encoded scope and position, its delivered parts, and the rest of its group."""
+    body = unsealed(WATCH_TOKEN_WITH_RUNS, token)
+    if body is None:
+        return _body_of(token), (), ()
+    runs: list[Run] = []
+    try:
+        parts, rest = _RUN_COUNTS.unpack_from(body)
+        end = _RUN_COUNTS.size
+        while len(runs) < parts + rest:
+            first, last, start_bytes, end_bytes = _RUN.unpack_from(body, end)
+            start = end + _RUN.size
+            middle, end = start + start_bytes, start + start_bytes + end_bytes
+            keys = KeyRange(body[start:middle], body[middle:end])
+            if keys.is_empty() or not 0 < first <= last < _PLACEHOLDER:
+                raise InvalidArgument("this is not the token of a watch")
+            runs.append((keys, first, last))
+    except struct.error:
+        raise InvalidArgument("this is not the token of a watch") from None
+    return body[end:], tuple(runs[:parts]), tuple(runs[parts:])
 
 
 def _body_of(token: str | bytes) -> bytes:

@@ -17,7 +17,10 @@ _NO_TOKENS: Final = NEVER_US
 
 
 class ReplicaShard:
-    """One shard's part of a replica. Readers see exactly the shard's state at the log index ``index``."""
+    """One shard's part of a replica. Readers see the shard's state at the log index ``index``.
+
+    In a replica that uses cuts, they may also see later changes.
+    """
 
     def __init__(self, shard: Shard, span: KeyRange) -> None:
         self.shard = shard.shard
@@ -48,6 +51,8 @@ class ReplicaShard:
 
         Such data cannot satisfy causal tokens, which assume that a child shard has everything up to the split.
         """
+        self.is_staged_inherited = False
+        """The value that ``is_inherited`` gets when the staged changes are published."""
 
     def part_for(self, shard: Shard, span: KeyRange) -> ReplicaShard:
         """Return a new ``ReplicaShard`` for ``shard``, one of the shards into which this shard was split.
@@ -106,7 +111,7 @@ class ReplicaStore:
                 values[key], shard.revisions[key] = value, revision
         self.discard_staged(shard)
         shard.index, shard.as_of_us, shard.is_loaded = shard.staged_index, shard.staged_as_of_us, True
-        shard.is_inherited = False
+        shard.is_inherited = shard.is_staged_inherited
         # A forced recovery makes indexes jump above ``NUMBERS_GAP``, so a shard below it has never been recovered.
         shard.token_index_min = min(shard.token_index_min, 0 if shard.index < NUMBERS_GAP else shard.index)
         return has_changed
