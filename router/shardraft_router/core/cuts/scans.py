@@ -51,6 +51,8 @@ class CutScan(MergingCursor):
         super().__init__(core, wanted, options)
         self.finished = wanted.is_empty()
         self.early_rows = {} if is_exact and early_rows is None else early_rows
+        self.holds_back = True
+        """If False, each page is returned at once, which saves memory."""
         self._reader = core
         self._shard_map = shard_map
         self._wanted = wanted
@@ -236,7 +238,8 @@ class CutScan(MergingCursor):
     def _is_small(self) -> bool:
         """Returns whether the scan has read so little that it holds back its rows, and starts again at any failure."""
         limits = self._core.limits
-        return len(self._held_back) <= limits.whole_rows_max and self._held_bytes <= limits.whole_bytes_max
+        is_small = len(self._held_back) <= limits.whole_rows_max and self._held_bytes <= limits.whole_bytes_max
+        return is_small and self.holds_back
 
     def _read_pages(self) -> _Attempt:
         streams, failures = self._streams, 0
