@@ -37,6 +37,7 @@ WORLD = (
     "modes",
     "only_faults",
     "whole_reads",
+    "cut_reads",
     *feature_flags(),
 )
 """The simulation options that a patch's ``World`` line may set."""

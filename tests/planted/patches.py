@@ -77,12 +77,12 @@ class PlantedBug:
         words = shlex.split(self.world)
         # A world has no rare modes unless it names them, so that a new mode does not outdate every recorded seed.
         # It has no whole reads either, whose check would find many bugs of transactions before the intended check does.
-        given: dict[str, object] = {"modes": (), "whole_reads": False}
+        given: dict[str, object] = {"modes": (), "whole_reads": False, "cut_reads": False}
         for option, value in zip(words[::2], words[1::2], strict=True):
             name = option.removeprefix("--")
             if name in ("hosts", "spares", "readers", "watchers", "shards", "parts"):
                 given[name] = int(value)
-            elif feature_flags().get(flag := name.replace("-", "_")) or flag == "whole_reads":
+            elif feature_flags().get(flag := name.replace("-", "_")) or flag in ("whole_reads", "cut_reads"):
                 given[flag] = value == "yes"
             elif name == "seconds":
                 given[name] = float(value)

@@ -382,7 +382,9 @@ def test_the_world_line_is_parsed_into_simulation_options() -> None:
     bug = attrs.evolve(harmless(DOCSTRING, ""), world='--spares 2 --learners 0 --kinds "add member,crash leader"')
     options = bug.options(7)
     kinds = ("add member", "crash leader")
-    assert options == SimulationOptions(seed=7, spares=2, learners=(), kinds=kinds, modes=(), whole_reads=False)
+    assert options == SimulationOptions(
+        seed=7, spares=2, learners=(), kinds=kinds, modes=(), whole_reads=False, cut_reads=False
+    )
     with pytest.raises(PatchRefused, match="no option --speed"):
         attrs.evolve(bug, world="--speed 3").options(7)
 

@@ -2,7 +2,7 @@
 
 A result *reflects* the write whose version it has, and all earlier writes of that key. If it reflects one write of a
 transaction or an atomic batch, each requested key that the transaction wrote or read must be at least as new as the
-transaction left it. An *exact* result also reflects a prefix of each shard's other writes.
+transaction left it.
 
 An absent key has no revision, so it may stand for any version in which it was absent and that the policy allows.
 The check starts with the oldest one and advances only when it must. A newer version reflects more, so if that choice
@@ -20,6 +20,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.checks.oracle import Origin, ShardOracle
 from shardraft.sim.failure import SimulationFailure
 from shardraft.types import INTEGER_MAX, Revision, ShardId
+from shardraft_router.core.cuts.read_cut import ShardStart
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World
@@ -32,13 +33,13 @@ class Floors:
     """The revisions that a read must reflect: those of whole shards, and those of single user keys."""
 
     def __init__(self, world: World, of_shards: dict[ShardId, Revision], of_keys: dict[bytes, Revision]) -> None:
-        self.of_shards = of_shards
+        self._of_shards = of_shards
         self._of_keys = of_keys
         self._shard_map = world.shard_map
 
     def of(self, routing_key: bytes) -> Revision:
         of_key = self._of_keys.get(routing_key[self._shard_map.partitioning.slot_bytes :], 0)
-        return max(of_key, self.of_shards.get(self._shard_map.shard_of(routing_key).shard, 0))
+        return max(of_key, self._of_shards.get(self._shard_map.shard_of(routing_key).shard, 0))
 
 
 def committed_floors(world: World) -> Floors:
@@ -48,19 +49,17 @@ def committed_floors(world: World) -> Floors:
 
 
 class WholeReadCheck:
-    """The check of one read. Create it when the read begins, and call one of its methods when the read has ended.
+    """The check of one read. Call one of its methods when the read has ended.
 
-    Without ``floors``, the read is linearizable. A read ``at_cut`` may tear a transaction that has no lock point.
+    Without ``floors``, the read is linearizable, and begins now. A read ``at_cut`` may tear a transaction that has no
+    lock point.
     """
 
-    def __init__(
-        self, world: World, floors: Floors | None = None, at_cut: bool = False, is_exact: bool = False
-    ) -> None:
+    def __init__(self, world: World, floors: list[Floors] | None = None, at_cut: bool = False) -> None:
         self._world = world
         self._at_cut = at_cut
-        self._is_exact = is_exact
         self._slot_bytes = world.shard_map.partitioning.slot_bytes
-        self._floors = floors or committed_floors(world)
+        self._floors = floors or [committed_floors(world)]
         self._oracles: list[ShardOracle] = []
         self._is_requested: Callable[[bytes], bool] = KeyRange().holds
         self._changes: dict[bytes, list[tuple[Revision, bool, Origin]]] = {}
@@ -76,6 +75,19 @@ class WholeReadCheck:
         """Check a scan that returned all keys in ``covered``, with the revisions in ``found``."""
         self._load(covered.holds)
         self._check_revisions(f"a scan of {covered}", found, must_be_whole)
+
+    def check_start(self, start: ShardStart, found: Mapping[bytes, Revision]) -> None:
+        """After ``check_range``, check that an exact scan has precisely the changes that its stream will skip."""
+        oracle = self._world.invariants.oracle(self._world.shard_map.shard_of(start.key_range.start).shard)
+        if start.revision != oracle.revision_at(start.index):
+            raise SimulationFailure(f"an exact scan claims the wrong revision {start.revision} at {start.index}")
+        for key in filter(start.key_range.holds, self._changes):
+            expected = 0
+            for revision, exists, _ in self._changes[key]:
+                if revision <= start.revision or any(first <= revision <= last for first, last in start.parts):
+                    expected = revision if exists else 0
+            if (returned := found.get(key[self._slot_bytes :], 0)) != expected:
+                raise SimulationFailure(f"an exact scan has revision {returned} of {self._name(key)}, not {expected}")
 
     def check_count(self, wanted: KeyRange, total: int) -> None:
         """Check that some whole result has ``total`` keys."""
@@ -105,7 +117,7 @@ class WholeReadCheck:
 
         Revision 0 is the version before the key's first change.
         """
-        first = self._last_change(key, self._floors.of(key))
+        first = self._last_change(key, max([floors.of(key) for floors in self._floors]))
         later = [revision for revision, existed, _ in self._changes[key] if revision >= first and existed == exists]
         return later if exists or first else [0, *later]
 
@@ -132,7 +144,7 @@ class WholeReadCheck:
             for revision, _, origin in self._changes[key]:
                 if revision > candidates[key][0]:
                     break
-                for other, needed in self._needs_of(origin) + self._prefix_before(key, revision, origin):
+                for other, needed in self._needs_of(origin):
                     versions = candidates.get(other, [0])
                     if versions[0] >= needed:
                         continue
@@ -162,16 +174,6 @@ class WholeReadCheck:
                 keys = [accessed] if isinstance(accessed, bytes) else list(filter(accessed.holds, self._changes))
                 needs += [(key, self._last_change(key, revision)) for key in keys if key in self._changes]
         return needs
-
-    def _prefix_before(self, key: bytes, revision: Revision, origin: Origin) -> list[tuple[bytes, Revision]]:
-        """Return the lowest revisions of the other keys of the shard in an exact result that reflects this change.
-
-        A part demands nothing here, because it may lie above the cut's index.
-        """
-        if not self._is_exact or origin[0] == "transaction":
-            return []
-        holds = self._world.shard_map.shard_of(key).key_range.holds
-        return [(other, self._last_change(other, revision)) for other in self._changes if holds(other)]
 
     def _has_lock_point(self, origin: Origin) -> bool:
         return self._world.invariants.oracle(origin[1]).transactions.has_lock_point((origin[1], origin[2]))

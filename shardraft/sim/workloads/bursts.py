@@ -28,7 +28,7 @@ from shardraft_router.core.transactions.workspace import Operation
 _WRITERS: Final = 3
 _READERS: Final = 3
 _PAUSE_US: Final = (100_000, 900_000)
-_BURST_US: Final = 150_000
+BURST_US: Final = 150_000
 _JITTERS_US: Final = (2_000, 20_000, 60_000)
 _LARGE_BYTES: Final = 4_096
 """A value of this size fills a small pin. Below ``LEVEL_CUTS``, round 2 omits it if a later change replaces it."""
@@ -59,15 +59,16 @@ class BurstWorkload:
         self._is_healed = False
         self._is_stopped = False
 
-    def _add_client(self) -> SimClient:
+    def _add_client(self, streams_early: bool = False) -> SimClient:
+        """With ``streams_early``, even a scan of a few keys returns rows before it has finished."""
         config, pick = self._world.config, self._random.choice
         limits = RouterLimits(
             session_window_max=min(512, config.limits.session_window_max),
             rho_ppm=max(1, config.raft.rho_ppm),
             silence_ms_max=2_500,
             read_keys_max=pick((2, 4096)),
-            page_entries_max=pick((1, 2, 1024, 1024)),
-            whole_rows_max=pick((3, 10_000, 10_000, 10_000)),
+            page_entries_max=pick((1, 2) if streams_early else (1, 2, 1024, 1024)),
+            whole_rows_max=pick((1, 2) if streams_early else (3, 10_000, 10_000, 10_000)),
         )
         return self._world.add_client(limits)
 
@@ -97,11 +98,11 @@ class BurstWorkload:
         # Large values would push the readers' changes out of a short log.
         is_large = random.random() < 0.3 and world.config.limits.log_bytes_max > 100 * _LARGE_BYTES
         self._padding_bytes = _LARGE_BYTES if is_large else 0
-        end_us = world.agenda.now_us + _BURST_US
+        end_us = world.agenda.now_us + BURST_US
         # A single write tests the marks, since no other write then causes a repair.
         is_dense = random.random() < 0.6
         for _ in range(_WRITERS if is_dense else 1):
-            self._spawn(self._writer, self._write, end_us, 1_000 if is_dense else _BURST_US // 2)
+            self._spawn(self._writer, self._write, end_us, 1_000 if is_dense else BURST_US // 2)
         for _ in range(_READERS):
             self._spawn(self._reader, self._read, end_us, 10_000)
 

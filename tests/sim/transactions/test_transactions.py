@@ -26,6 +26,8 @@ def test_the_workload_runs_every_kind_of_operation():
     writes = {"atomic_batches", "guarded_batches", "updates", "plain_writes", "adds", "conflicts"}
     reads = {"read_only_transactions", "large_reads", "gets_at_voters", "gets_at_learners", "scans", "backups"}
     reads |= {"whole_gets", "whole_scans", "whole_counts", "whole_exports", "third_rounds"}
+    reads |= {f"cut_{kind}" for kind in ("gets", "scans", "lists", "counts", "exports", "exact_scans", "plain_scans")}
+    reads |= {"cut_paused_scans", "cut_reads_without_voters"}
     assert writes | reads <= {name for name, count in checked.items() if count}
     assert checked["cross_shard_commits"] > 40
     assert checked["operations_serialized"] > 40
