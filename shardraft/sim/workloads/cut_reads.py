@@ -201,7 +201,9 @@ class CutReadWorkload(BurstWorkload):
             try:
                 yield from self._steps_of(read, kind, policy)
             except ShardraftError as error:
-                if world.snapshots_installed == installed:  # A replica's past begins with its last snapshot.
+                # A replica's past begins with its last snapshot.
+                has_forgotten = self._has_small_past or world.snapshots_installed > installed
+                if not (has_forgotten and isinstance(error, NotWhole)):
                     problem = f"learner {learner.node} answers no stale read without the voters ({kind}: {error!r})"
                     raise SimulationFailure(problem) from error
                 break
