@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
 from typing import Final
 
 from shardraft.errors import Overloaded
@@ -10,6 +13,7 @@ from shardraft.gateway.exchange import HttpRequest
 from shardraft.gateway.streaming import begin_events, wait_for_capacity
 from shardraft_router import Bounded, Stale
 from shardraft_router.runtime.paged_listing import PagedListing
+from shardraft_router.runtime.whole_listing import WholeListing
 
 FIRST_LISTING: Final = "first-listing"
 """The id of the events of a listing, while the caller has no complete one. It starts a new listing."""
@@ -19,6 +23,8 @@ LATER_LISTING: Final = "later-listing"
 Under writes, a token has an entry per page until the watch has passed their revisions. This id replaces one that
 exceeds three quarters of the limit on headers.
 """
+HELD_BYTES_PER_EVENT_BYTE: Final = 2
+"""An unfinished whole listing also has the pages that it has read ahead, and keeps them for a slow caller."""
 
 
 async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *, is_first: bool) -> str | None:
@@ -31,6 +37,9 @@ async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *
         await begin_events(request)
         return None
     event_id = FIRST_LISTING if is_first else LATER_LISTING
+    new_listing = partial(WholeListing, request.router, listing.keys, policy, request.arguments.get("timeout"))
+    if key is None and request.arguments.get("whole", True) and await new_listing().is_supported():
+        return (await _send_whole(request, new_listing, event_id)).token(listing.cluster_id)
     has_begun = False
     while not listing.is_finished:
         events = await _read_events(request, listing, event_id, continues=has_begun)
@@ -43,6 +52,38 @@ async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *
         del events  # They no longer count against the limit while the next pages are awaited.
         request.hold(0)
     return listing.token
+
+
+async def _send_whole(request: HttpRequest, new_listing: Callable[[], WholeListing], event_id: str) -> WholeListing:
+    """Send a listing at a cut, and return it. One that lacks memory is dropped, and starts again once it has that."""
+    slots, held_bytes_max, reserved = request.backend.listings, request.backend.limits.held_bytes_max, 0
+    while True:
+        with closing(new_listing()) as listing:
+            has_begun = False
+            while not listing.is_finished:
+                await slots.acquire(request.timeout_seconds, has_begun)
+                try:
+                    events = b"".join([encode_key_event(*listed, event_id) for listed in await listing.read()])
+                finally:
+                    slots.release()
+                size = len(events) * (1 if listing.is_finished else HELD_BYTES_PER_EVENT_BYTE)
+                reserved = min(max(reserved, size), held_bytes_max)
+                try:
+                    request.hold(reserved)
+                except Overloaded:
+                    break
+                if not has_begun:
+                    await begin_events(request)
+                    await request.write(encode_event("reset", event_id, {}))
+                    has_begun = True
+                if events:
+                    await request.write(events)
+            else:
+                request.hold(0)
+                return listing
+        events = b""  # Waiting callers must hold no pages.
+        request.hold(0)
+        await wait_for_capacity(request, reserved)
 
 
 async def _read_events(request: HttpRequest, listing: PagedListing, event_id: str, *, continues: bool) -> bytes:

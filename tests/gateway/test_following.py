@@ -15,8 +15,9 @@ from shardraft import testing
 from shardraft.gateway import Gateway, GatewayLimits, events
 from shardraft.gateway.following import FIRST_LISTING, LATER_LISTING
 from shardraft.testing import BlockingCluster
-from shardraft_router.blocking import open_router
+from shardraft_router.blocking import Delete, Put, open_router
 from shardraft_router.runtime.paged_listing import PAGES_AT_ONCE_MAX, PagedListing
+from shardraft_router.runtime.whole_listing import WholeListing
 from tests.dev_cluster import SHARDRAFT, dev_cluster
 from tests.eventually import eventually
 from tests.gateway.access import add_token, bearer, revoke
@@ -137,7 +138,7 @@ def test_followers_share_the_event_of_a_change(call: Caller, monkeypatch: pytest
 
 @pytest.mark.slow
 @pytest.mark.parametrize("head_bytes_max", [32 << 10, 512])
-def test_writes_during_a_listing_are_neither_repeated_nor_skipped(
+def test_writes_during_a_listing_without_a_cut_are_neither_repeated_nor_skipped(
     cluster: BlockingCluster, monkeypatch: pytest.MonkeyPatch, head_bytes_max: int
 ) -> None:
     """With the small limit, the position after the listing is too long for a request's header."""
@@ -152,7 +153,7 @@ def test_writes_during_a_listing_are_neither_repeated_nor_skipped(
 
     monkeypatch.setattr(PagedListing, "read", write_and_read)
     gateway = Gateway(cluster.endpoints, limits=GatewayLimits(head_bytes_max=head_bytes_max), takes_plain=True)
-    with served(gateway) as call, call.open("GET", following(prefix)) as stream:
+    with served(gateway) as call, call.open("GET", following(prefix) + "&whole=false") as stream:
         copy, position = read_listing(stream)
         ids, expected = [position], dict.fromkeys(keys, "0") | dict.fromkeys(keys[::50], rounds[-1])
         while copy != expected:
@@ -166,11 +167,38 @@ def test_writes_during_a_listing_are_neither_repeated_nor_skipped(
 
 
 @pytest.mark.slow
-def test_stalled_followers_stay_within_the_limits_and_delay_no_small_listing(cluster: BlockingCluster) -> None:
+@pytest.mark.parametrize("prefix", ["cut/", "{cut}/"])
+def test_a_listing_is_of_one_moment_and_the_writes_during_it_follow(
+    cluster: BlockingCluster, monkeypatch: pytest.MonkeyPatch, prefix: str
+) -> None:
+    items = fill(cluster, {f"{prefix}{number:04}": "0" * 200 for number in range(5000)})
+    keys, read, reads = list(items), WholeListing.read, []
+
+    async def read_and_write(listing: WholeListing) -> Any:
+        reads.append(await read(listing))
+        if len(reads) == 1:
+            await gateway.router.batch([Put(keys[0], b"1"), Delete(keys[-1]), Put(f"{prefix}new", b"1")])
+            await gateway.router.put_many(dict.fromkeys(keys[2000:-1], b"1"))
+        return reads[-1]
+
+    monkeypatch.setattr(WholeListing, "read", read_and_write)
+    gateway = Gateway(cluster.endpoints, takes_plain=True)
+    with served(gateway) as call, call.open("GET", following(prefix)) as stream:
+        assert read_listing(stream)[0] == items
+        changed = [keys[0], *keys[2000:], f"{prefix}new"]
+        assert sorted(next_event(stream)["key"] for _ in changed) == changed
+    assert len(reads) > 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("whole", ["true", "false"])
+def test_stalled_followers_stay_within_the_limits_and_delay_no_small_listing(
+    cluster: BlockingCluster, whole: str
+) -> None:
     items = fill(cluster, {f"large/{number}": "x" * 500_000 for number in range(40)})
     small = fill(cluster, {"small/a": "1"})
     gateway = Gateway(cluster.endpoints, limits=GatewayLimits(held_bytes_max=5 * MIB, listings_max=1), takes_plain=True)
-    request = head("GET", following("large/") + "&timeout=60")
+    request = head("GET", following("large/") + f"&timeout=60&whole={whole}")
     with served(gateway) as call, call.connect(request) as stalled:
         eventually(lambda: gateway.usage.held_bytes > 0)
         with call.connect(request) as waiting, HTTPResponse(waiting) as stream:
@@ -202,6 +230,7 @@ def test_a_listing_covers_many_shards(partitioning: Any, monkeypatch: pytest.Mon
     ):
         items = fill(own, {f"{letter}/{number}": "1" for letter in "0Amz" for number in range(30)})
         assert listing_of(call, following(""))[0] == items
+        assert listing_of(call, following("") + "&whole=false")[0] == items
         assert max(widths) == PAGES_AT_ONCE_MAX
         assert listing_of(call, following("m/"))[0] == {key: "1" for key in items if key.startswith("m/")}
 

@@ -11,6 +11,7 @@ from shardraft.gateway import Gateway, GatewayLimits, served_request
 from shardraft_router import Router
 from shardraft_router.lock import Lease
 from shardraft_router.runtime.paged_listing import PagedListing
+from shardraft_router.runtime.whole_listing import WholeListing
 from tests.eventually import eventually
 from tests.gateway.calling import head, read_response, served
 from tests.gateway.test_streams import next_event
@@ -28,7 +29,8 @@ async def endless_steps(*_, **__):
         ("GET", "/v1/count", Router, "count"),
         ("GET", "/v1/children", Router, "children"),
         ("GET", "/v1/kv", Router, "scan_page"),
-        ("GET", "/v1/watch?follow=true", PagedListing, "read"),
+        ("GET", "/v1/watch?follow=true", WholeListing, "read"),
+        ("GET", "/v1/watch?follow=true&whole=false", PagedListing, "read"),
         ("POST", "/v1/locks/slow?wait=0.01", Lease, "acquire_detached"),
     ],
 )

@@ -29,6 +29,7 @@ anyio, so that ``shardraft_router.blocking`` can run the same coroutines without
 - ``members``: the cluster's addresses, for a gateway's tunnel.
 - ``callback_router``: calls without a task, for the HTTP gateway.
 - ``paged_listing``: the keys of a watch, a few pages at a time, for the HTTP gateway.
+- ``whole_listing``: the same at a cut.
 - ``unawaited``: finds the coroutines of a transaction that were not awaited.
 - ``wrong_client``: the errors for using one client like the other.
 

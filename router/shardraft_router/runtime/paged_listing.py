@@ -41,10 +41,10 @@ class PagedListing:
         self, router: Router, key: bytes | None, prefix: bytes, policy: ReadPolicy, timeout_seconds: Duration | None
     ) -> None:
         self._driver = router._driver
-        self._keys = watched_keys(self._driver, key, prefix, None, None)
+        self.keys = watched_keys(self._driver, key, prefix, None, None)
         self._policy = policy
         self._timeout_seconds = timeout_seconds
-        self._cluster_id = b""
+        self.cluster_id = b""
         self._within: KeyRange | None = None
         self._slot_bytes = 0
         self._pages_at_once = 1
@@ -58,7 +58,7 @@ class PagedListing:
         """Wait until every shard can serve the read policy. This transfers no keys."""
         watch = Watch(
             self._driver,
-            self._keys,
+            self.keys,
             None,
             self._timeout_seconds,
             None,
@@ -67,10 +67,10 @@ class PagedListing:
             is_whole=False,
         )
         async with watch:
-            self._cluster_id = watch._entered().cluster_id
+            self.cluster_id = watch._entered().cluster_id
         shard_map = self._driver.core.shard_map
         assert shard_map is not None, "a watch starts only with a shard map"
-        span, self._within = span_of(shard_map, self._keys)
+        span, self._within = span_of(shard_map, self.keys)
         self._slot_bytes = shard_map.partitioning.slot_bytes
         self._unread.extend(span.overlap(shard.key_range) for shard in shard_map.shards_over(span))
 
@@ -81,7 +81,7 @@ class PagedListing:
     @property
     def token(self) -> str:
         assert self.is_finished, "a watch from an unfinished listing would ignore the unread keys"
-        return encode_token(self._cluster_id, self._keys, position_of(self._reached, UNWATCHED))
+        return encode_token(self.cluster_id, self.keys, position_of(self._reached, UNWATCHED))
 
     async def read(self) -> list[ListedKey]:
         """Return the keys of the next pages. Without ``advance``, the next call starts at the same place."""
