@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument
-from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.kv.commands import ANY_REVISION, PUT, PUT_EXPIRING, Expiring, ttl_in
 from shardraft.requests import ClientRequest
 from shardraft_router.core import RouterLimits, WriteGroup
+from shardraft_router.core.calls import PutsCall
 from tests.router.cluster import FakeCluster, World, writes
 
 KEYS = [b"key %d" % number for number in range(40)]
@@ -214,3 +215,17 @@ def test_a_group_cancelled_in_flight_is_not_reported_and_applies_at_most_once(lo
     assert bool(cluster.applied) is not loses
     assert len(seen.batches_sent()) == 1, "what nobody waits for is not sent again"
     assert not any(lane.unsettled for lane in seen.core._lanes.writes.values())  # type: ignore[union-attr]
+
+
+@pytest.mark.parametrize("is_divided", [False, True])
+def test_puts_with_a_ttl_are_held_as_columns_and_keep_it_as_separate_calls(is_divided: bool) -> None:
+    seen = World(FakeCluster(shards=1)).ready()
+    group = seen.core.put_many(KEYS, [b"value of " + key for key in KEYS], seen.deadline(10), 60_000)
+    (part,) = group.parts
+    assert isinstance(part, PutsCall)
+    if is_divided:
+        assert {(call.kind, ttl_in(call.value)) for call in group.divide(part)} == {(PUT_EXPIRING, 60_000)}
+        return
+    seen.settle()
+    check_written(seen, group)
+    assert all(isinstance(seen.cluster.stored(key), Expiring) for key in KEYS)
