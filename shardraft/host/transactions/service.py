@@ -104,6 +104,13 @@ class Transactions:
 
     def turn(self, now_us: int) -> list[Voter]:
         """Deliver items, append steps and send messages. Returns the voters that have new entries, or keys to read."""
+        voters = self._advance(now_us)
+        if self._messenger.inbox:
+            # The steps for leaders on this host then share this turn's log write, instead of waiting for its sync.
+            voters += [voter for voter in self._advance(now_us) if voter not in voters]
+        return voters
+
+    def _advance(self, now_us: int) -> list[Voter]:
         self._deliver(now_us)
         if now_us >= self._tick_us:
             self._tick(now_us)
