@@ -20,14 +20,13 @@ from typing import Final, TypeAlias
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import TTL_BYTES, Expiring, Stored
-from shardraft.octets.functions import crc32, open_record
+from shardraft.octets.functions import crc32, is_intact, open_record
 from shardraft.octets.plain import RECORD_HEADER_BYTES
 from shardraft.types import Revision
 
 Record: TypeAlias = bytes
 
 _HEADER: Final = struct.Struct("<IQ")
-_CHECKSUM: Final = struct.Struct("<I")
 _REVISION: Final = struct.Struct("<Q")
 _EXPIRY: Final = struct.Struct("<Q")
 _EXPIRES: Final = 1 << 63
@@ -93,7 +92,7 @@ def _expiring(revision: Revision, value: bytes) -> Expiring:
 
 def check_record(key: bytes, record: bytes) -> None:
     """Verify a record that is passed on without decoding. Raises ``StorageError`` if its checksum does not match."""
-    if len(record) < HEADER_BYTES or crc32(record, crc32(key), _CHECKSUM.size) != _CHECKSUM.unpack_from(record)[0]:
+    if not is_intact(key, record):
         raise _damaged(key)
 
 

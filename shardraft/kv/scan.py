@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.kv.commands import Stored
-from shardraft.kv.records import HEADER_BYTES, Record, decode_record, stored_in
+from shardraft.kv.records import HEADER_BYTES, Record, stored_in
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange
 
@@ -194,7 +194,7 @@ def read_page(
             if is_change and not record:
                 buffered_deletions += 1
         else:
-            rows.append((key, stored_in(record) if is_change else decode_record(key, record)))
+            rows.append((key, stored_in(record)))
             found_bytes += row_bytes
         last = key
         if is_change:

@@ -231,6 +231,7 @@ def test_a_record_round_trips_and_a_corrupt_one_opens_as_none(
     for octets in BOTH:
         assert octets.open_record(key, record) == (number, value)
         assert octets.open_record(key, changed) is None
+        assert (octets.is_intact(key, record), octets.is_intact(key, changed)) == (True, False)
         assert octets.open_record(key + b"\1", record) is None
         assert all(octets.open_record(key, record[:size]) is None for size in range(len(record)))
 

@@ -97,6 +97,8 @@ def test_a_corrupt_leaf_is_rejected_or_read_within_its_bounds(records: Records, 
                 found = octets.find_row(changed, key)
                 assert found is None or found in changed
         with suppress(ValueError):
+            assert octets.hash_rows(changed) == plain.hash_rows(changed)
+        with suppress(ValueError):
             rows = octets.merge_leaves(((changed,), (changed,)), b"", b"", 1000, 1 << 20)
             assert all(key in changed and record in changed for key, record in rows)
 
@@ -108,6 +110,31 @@ def test_a_malformed_leaf_is_rejected(leaf: bytes) -> None:
             octets.find_row(leaf, b"key")
         with pytest.raises(ValueError, match="these bytes are no leaf"):
             octets.merge_leaves(((leaf,),), b"", b"", 1, 1)
+        with pytest.raises(ValueError, match="these bytes are no leaf"):
+            octets.hash_rows(leaf)
+
+
+@given(RUN, st.integers(0, 7), st.integers(0, 4), KEYS)
+def test_a_filter_names_the_run_of_each_key(records: Records, bit: int, doublings: int, other: bytes) -> None:
+    results = []
+    for octets in BOTH:
+        plane = bytearray(plain.FILTER_BLOCK_CELLS << doublings)
+        for _, leaf in leaves_of(octets, records, 100):
+            octets.add_to_filter(plane, bit, octets.hash_rows(memoryview(leaf)))
+        for key in records:
+            assert octets.probe_filter((plane, bytearray(), plane * 2), PREFIX + key) == 0x10001 << bit
+        results.append((plane, octets.probe_filter((plane,), other)))
+    assert results[0] == results[-1]
+
+
+def test_a_malformed_filter_is_rejected() -> None:
+    for octets in BOTH:
+        for cells, bit, hashes in (63, 0, bytes(4)), (64, 8, bytes(4)), (64, -1, bytes(4)), (64, 0, bytes(3)):
+            with pytest.raises(ValueError, match="a plane has at least one block"):
+                octets.add_to_filter(bytearray(cells), bit, hashes)
+        for planes, key in ([], b""), ((bytearray(),) * 5, b""), ((), ""), ((None,), b""):
+            with pytest.raises(TypeError):
+                octets.probe_filter(planes, key)
 
 
 def test_columns_of_different_lengths_are_refused() -> None:

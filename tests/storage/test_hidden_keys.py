@@ -20,7 +20,7 @@ from shardraft.kv.renewals import Renewal
 from shardraft.storage.layout import RENEWAL_PREFIX, SHARD_KEY
 from shardraft.storage.shrink import shrink_state
 from shardraft.storage.state.expiries import _rows_after, expiry_rows
-from shardraft.storage.state.lookups import CHECKED_BYTES_MAX
+from shardraft.storage.state.lookups import CHECKED_BYTES_MAX, RowVerifier, TreeCursor
 from shardraft.storage.state.pages import check_pages
 from shardraft.storage.state.renewals import StoredRenewals
 from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX
@@ -124,6 +124,8 @@ def test_a_flipped_separator_hides_no_renewal_or_expiry(tmp_path: Path, flip: Ca
     prefix = SHARD_KEY.pack(1)
     renewals = [(prefix + RENEWAL_PREFIX + key, encode_record(key, Expiring(1, b"", 5))) for key in KEYS]
     expiries = expiry_rows(1, {(5, key): True for key in KEYS})
+    verifier = RowVerifier(RENEWAL_PREFIX)
+    verifier.extend(renewals[0][0], renewals[-1][0])
     for name, rows, is_found in (
         ("renewals", renewals, lambda cursor, key: StoredRenewals(cursor, prefix).find(key) == Renewal(1, 5)),
         ("expiries", expiries, lambda cursor, key: (5, key) in islice(_rows_after(cursor, 1, (5, key[:-1])), 10)),
@@ -137,7 +139,7 @@ def test_a_flipped_separator_hides_no_renewal_or_expiry(tmp_path: Path, flip: Ca
         with lmdb.open(str(path)) as environment, environment.begin() as transaction:
             for key in KEYS:
                 with suppress(StorageError):
-                    results.append(is_found(transaction.cursor(), key))
+                    results.append(is_found(TreeCursor(transaction.cursor(), verifier), key))
         assert all(results), name
         assert 0 < len(results) < len(KEYS), name
 

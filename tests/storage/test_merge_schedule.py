@@ -38,7 +38,7 @@ class Load:
         self.store.recover()
         self.merged, self.runs_merged_max, self.runs_max = [], 0, 0
         put_rows = digests.put_rows
-        monkeypatch.setattr(digests, "put_rows", lambda tree, rows: (self.merged.extend(rows), put_rows(tree, rows)))
+        monkeypatch.setattr(digests, "put_rows", lambda tree, rows: self.merged.extend(rows) or put_rows(tree, rows))
 
     def begin_flush(self, kind):
         """Store a flush, and return the steps of its merging."""
@@ -184,14 +184,10 @@ def test_a_flush_is_stored_and_released_before_it_reports_the_progress_of_its_me
     assert 1 <= percentages[-1] < 35 < percentages[0]
 
 
-def test_verifying_and_dropping_runs_count_as_progress_and_a_tiny_flush_ends_the_drops(load, monkeypatch):
+def test_dropping_runs_counts_as_progress_and_a_tiny_flush_ends_the_drops(load):
     load.flush([SMALL] * 4)
-    monkeypatch.setattr(writing, "CACHED_SECONDS", 0)
     state = load.store.state
     state.merge_oldest(4)
-    steps = load.begin_flush(SMALL)
-    assert 100 > next(steps) > next(steps) > next(steps)
-    assert not load.merged, "these steps have only verified runs"
     while state.merging_runs == 4:
         state.merge_oldest(4)
     assert list(load.begin_flush(TINY)) == [67, 34]
@@ -199,25 +195,12 @@ def test_verifying_and_dropping_runs_count_as_progress_and_a_tiny_flush_ends_the
 
 
 def test_a_merge_that_is_behind_reports_progress_until_it_has_freed_a_run(load, monkeypatch):
-    monkeypatch.setattr(writing, "CACHED_SECONDS", 0)
     monkeypatch.setattr("shardraft.storage.state.merging.READ_SHARE", 2)
     for _ in range(RUNS_MAX - SPARE_RUNS - 1):
         load.begin_flush(SMALL)
     percentages = list(load.begin_flush(SMALL))
     assert len(load.store.state.run_sizes) < RUNS_MAX - SPARE_RUNS
     assert 1 < percentages[-1] < 35
-
-
-@pytest.mark.parametrize("steps_before", [0, 2])
-def test_a_merge_keeps_reporting_progress_if_its_runs_become_due_for_verification(load, monkeypatch, steps_before):
-    monkeypatch.setattr("shardraft.storage.state.merging.READ_SHARE", 4)
-    load.flush([SMALL] * (MERGED_RUNS - 1))
-    steps = load.begin_flush(SMALL)
-    list(islice(steps, steps_before))
-    monkeypatch.setattr(writing, "CACHED_SECONDS", 0)
-    percentages = list(steps)
-    assert len(percentages) > MERGED_RUNS
-    assert percentages == sorted(set(percentages), reverse=True)
 
 
 def test_the_cost_of_a_run_covers_its_rows_and_a_block_of_the_key_index_for_each():

@@ -186,9 +186,9 @@ def test_a_merge_step_is_limited_by_bytes(store: DiskStore, monkeypatch: pytest.
     merged = []
     put_rows = digests.put_rows
 
-    def counting(cursor: Any, rows: list[tuple[bytes, bytes]]) -> None:
+    def counting(cursor: Any, rows: list[tuple[bytes, bytes]]) -> int:
         merged.append(sum(len(record) for _, record in rows))
-        put_rows(cursor, rows)
+        return put_rows(cursor, rows)
 
     monkeypatch.setattr(digests, "put_rows", counting)
     for index in range(MERGED_RUNS):
@@ -264,7 +264,7 @@ def test_merged_rows_do_not_depend_on_the_batch_size(
         flush_at_random(store, table, random, index, 40)
     state = store._state
     with state.lmdb.begin(buffers=True) as reader:
-        runs = [reader.cursor(state._run_databases[number]) for number in state._runs]
+        runs = state.run_cursors(reader, state._runs)
         found: list[tuple[bytes, bytes]] = []
         while rows := next_rows(runs, found[-1][0] if found else b"", rows_max, bytes_max):
             assert len(rows) <= rows_max
@@ -416,7 +416,7 @@ def test_a_damaged_leaf_raises_an_error_instead_of_hiding_its_keys(store: DiskSt
         cursor.first()
         key, leaf = cursor.item()
         cursor.put(key, b"\xff" * 4 + leaf[4:])
-    with pytest.raises(StorageError, match=r"a leaf of a run near key .* is damaged: the disk changed it"):
+    with pytest.raises(StorageError, match=r"a run of flushed keys is damaged near key .*: the disk changed it"):
         store.get(1, key[4:])
     with pytest.raises(StorageError, match="is damaged"):
         scanned(store, 1)

@@ -17,9 +17,10 @@ key* is a namespace prefix followed by a routing key. A shard's *machine state* 
 all of its state except its keys and expiry rows. ``storage.layout`` has the formats.
 
 - ``reading``: ``StateReader``, for gets, scans, and the reads of snapshots and recovery.
-- ``lookups``: finds keys in the runs and the main tree, and verifies failed lookups.
+- ``lookups``: finds keys in the runs and the main tree, and verifies the rows that searches and scans pass.
+- ``seals``: verifies each read of a run, and knows which runs may have a key.
 - ``writing``: ``StateEnvironment``, for flushes, snapshot installs and splits. It decides when runs are merged.
-- ``merging``: verifies runs, and merges them into the main tree.
+- ``merging``: merges runs into the main tree.
 - ``merge_schedule``: how much of a merge each flush does.
 - ``merge_demand``: requests an early merge if dead rows justify it.
 - ``sweeping``: deletes the rows that no shard owns.

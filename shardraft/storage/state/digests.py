@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from itertools import islice, repeat
+from itertools import islice
 from operator import itemgetter
 from typing import Final
 
@@ -19,7 +19,8 @@ from shardraft.octets.functions import digest_rows
 from shardraft.octets.plain import DIGEST_OF_A_ROW
 from shardraft.storage.environment import CORRUPTION_ADVICE, Cursor, Environment, Transaction
 from shardraft.storage.layout import SHARD_KEY, Digests, NamespaceDigests
-from shardraft.storage.state.namespaces import AFTER_ALL_KEYS
+from shardraft.storage.state.lookups import RowVerifier, TreeCursor, misdirected_lookup, read_back, replaced_rows
+from shardraft.storage.state.namespaces import AFTER_ALL_KEYS, namespace_end
 from shardraft.storage.state.runs import Row, put_rows
 
 STEP_ROWS_MAX: Final = 1024
@@ -29,7 +30,6 @@ DELETED_BYTES_MAX: Final = 32 << 20
 """The limit on record bytes per ``DigestedTree.delete``. Deleted records must be read to subtract their checksums."""
 
 _key_of: Final = itemgetter(0)
-_checksum_in: Final = itemgetter(slice(4))
 
 
 class DigestedTree:
@@ -38,8 +38,9 @@ class DigestedTree:
     Every key must begin with a namespace prefix, and every record with a checksum.
     """
 
-    def __init__(self, environment: Environment, name: bytes, digests: NamespaceDigests) -> None:
+    def __init__(self, environment: Environment, name: bytes, digests: NamespaceDigests, verifier: RowVerifier) -> None:
         self._environment = environment
+        self.verifier = verifier
         self.name = name
         self.database = environment.database(name)
         self.digests = digests
@@ -58,22 +59,36 @@ class DigestedTree:
 
         Writes in that range update these digests too, so an audit never has to restart.
         """
+        with environment.reading(name) as transaction:
+            cursor = transaction.cursor()
+            for prefix in digests:
+                if cursor.set_range(start := prefix + verifier.infix) and (lowest := cursor.key()).startswith(start):
+                    end = namespace_end(*SHARD_KEY.unpack(prefix))
+                    if cursor.prev() if cursor.set_range(end) else cursor.last():
+                        verifier.extend(lowest, cursor.key())
 
-    def put(self, transaction: Transaction, rows: Sequence[Row]) -> None:
+    def put(self, transaction: Transaction, rows: Sequence[Row], *, is_bulk: bool = False) -> None:
         """Write rows, in ascending order, and update the digests. An empty record deletes its key.
 
         The transaction must not have modified these keys already, because their old checksums are read from the last
         committed state.
+
+        A corrupt key can misdirect a write, which then leaves the old row behind, or hides others. So the rows of new
+        keys are read back, unless ``is_bulk``: that would add a quarter to the CPU time of a load.
         """
         entries = transaction.stat(self.database)["entries"]
-        put_rows(transaction.cursor(self.database), rows)
+        written = put_rows(transaction.cursor(self.database), rows)
         self._count(rows, 1)
-        if transaction.stat(self.database)["entries"] < entries + len(rows):
-            # Some rows replaced or deleted existing rows. A new read transaction still sees the old records.
-            with self._environment.reading(self.name) as before:
-                db_keys = list(map(_key_of, rows))
-                checksums = map(_checksum_in, map(before.cursor().get, db_keys, repeat(b"")))
-                self._count(list(zip(db_keys, checksums, strict=True)), -1)
+        replaced: list[Row] = []
+        if replaced_count := entries + written - transaction.stat(self.database)["entries"]:
+            with self._environment.reading(self.name) as before:  # A new transaction still sees the old records.
+                replaced = replaced_rows(before.cursor(), self.verifier, rows)
+            if len(replaced) != replaced_count:
+                raise misdirected_lookup(rows[0][0])
+            self._count(replaced, -1)
+        if not is_bulk:
+            tree, old = TreeCursor(transaction.cursor(self.database), self.verifier), dict(replaced)
+            read_back(tree, [row for row in rows if row[0] not in old])
 
     def fill(self, transaction: Transaction, rows: Sequence[Row]) -> None:
         """Insert rows, in ascending order, and update the digests. None of their keys may exist yet."""
@@ -89,7 +104,8 @@ class DigestedTree:
         deleted = deleted_bytes = 0
         while deleted_bytes < DELETED_BYTES_MAX and (rows := read_rows(cursor, start, end, rows_max - deleted)):
             cursor.set_range(start)
-            for _, record in rows:
+            for db_key, record in rows:
+                self.verifier.verify(db_key, record)  # A flipped bit may have moved a shard's row here.
                 cursor.delete()
                 deleted_bytes += len(record)
             self._count(rows, -1)
@@ -98,6 +114,9 @@ class DigestedTree:
 
     def _count(self, rows: Sequence[Row], sign: int) -> None:
         _add(self.digests, rows, sign)
+        for prefix, some in _by_namespace(rows) if sign > 0 else ():
+            if (first := bisect_left(some, prefix + self.verifier.infix, key=_key_of)) < len(some):
+                self.verifier.extend(some[first][0], some[-1][0])
         if self.audited_to:
             _add(self._audited, rows[: bisect_right(rows, self.audited_to, key=_key_of)], sign)
 
@@ -175,11 +194,17 @@ def _add(digests: NamespaceDigests, rows: Sequence[Row], sign: int) -> None:
 
     A namespace that becomes empty is removed from ``digests``.
     """
+    for prefix, some in _by_namespace(rows):
+        digests[prefix] = digests.get(prefix, 0) + sign * digest_rows(some)
+        if not digests[prefix]:
+            del digests[prefix]
+
+
+def _by_namespace(rows: Sequence[Row]) -> Iterator[tuple[bytes, Sequence[Row]]]:
+    """Yield each namespace prefix of the ascending ``rows``, with its rows."""
     start = 0
     while start < len(rows):
         prefix = rows[start][0][: SHARD_KEY.size]
         end = bisect_left(rows, prefix + AFTER_ALL_KEYS, start + 1, key=_key_of)
-        digests[prefix] = digests.get(prefix, 0) + sign * digest_rows(rows[start:end])
-        if not digests[prefix]:
-            del digests[prefix]
+        yield prefix, rows[start:end]
         start = end

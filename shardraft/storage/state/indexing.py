@@ -11,14 +11,15 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from itertools import islice
 from typing import Final
 
 from shardraft.kv.commands import Stored
-from shardraft.kv.records import HEADER_BYTES, Record, check_record, encode_record
+from shardraft.kv.records import HEADER_BYTES, Record, encode_record
 from shardraft.octets.blocks import Block
 from shardraft.octets.functions import first_index_key, merge_index, pack_index
 from shardraft.shards.keyspace import SLOT_BYTES, prefix_range
-from shardraft.storage.environment import Cursor, Transaction
+from shardraft.storage.environment import Transaction
 from shardraft.storage.layout import (
     INDEX_BLOCK_PREFIX,
     INDEX_END,
@@ -27,12 +28,13 @@ from shardraft.storage.layout import (
     encode_index_marker,
 )
 from shardraft.storage.state.block_sizes import ONE_BLOCK, PAGE_BLOCK_BYTES, is_underfull, join_pages, pages_of
-from shardraft.storage.state.digests import STEP_BYTES_MAX, DigestedTree, read_rows
+from shardraft.storage.state.digests import STEP_BYTES_MAX, DigestedTree
 from shardraft.storage.state.key_index import Bounds, block_at, bounds_of, covers, ranges_in
-from shardraft.storage.state.lookups import seek
+from shardraft.storage.state.lookups import TreeCursor
 from shardraft.storage.state.merge_schedule import cost_of_index_entries, count_in
 from shardraft.storage.state.reading import StateReader
 from shardraft.storage.state.runs import DELETED, Row
+from shardraft.storage.state.seals import RunCursor
 
 REPACKED_BLOCKS: Final = 8
 """A block that overflows or becomes underfull is repacked with its successors, this many blocks in all.
@@ -101,14 +103,14 @@ class Indexer:
             return rows if stopped_at is None else None
         return []
 
-    def merge(self, transaction: Transaction, runs: Sequence[bytes], start: bytes) -> tuple[bytes | None, int]:
-        """Merge some blocks of the named ``runs``, newest first, into the main tree, from the user key ``start`` on.
+    def merge(self, transaction: Transaction, runs: Sequence[int], start: bytes) -> tuple[bytes | None, int]:
+        """Merge some blocks of the numbered ``runs``, newest first, into the main tree, from the user key ``start`` on.
 
         Returns the user key at which to continue or None at the end, and the cost (``merge_schedule``).
         """
         if not self._kept:
             return None, 0
-        blocks, end = _next_blocks([self._state.prefetcher.cursor(transaction, run) for run in runs], start)
+        blocks, end = _next_blocks(self._state.run_cursors(transaction, runs), start)
         for _, changes in merge_index(blocks, start, end, None, ONE_BLOCK, False):
             stopped_at, rows = self._rows_for(transaction, changes, WRITTEN_PAGES_MAX, prefetches=True)
             self._tree.put(transaction, rows)
@@ -123,17 +125,17 @@ class Indexer:
 
         Returns the first user key that ``pages_max`` left unmerged, if any, and the writes in ascending order.
         """
-        cursor = transaction.cursor(self._tree.database)
+        cursor = self._state.tree_cursor(transaction)
         last_block = _last_block(cursor)
         if prefetches:
-            cursor = self._state.prefetcher.cursor(transaction, self._tree.name)
+            cursor = TreeCursor(self._state.prefetcher.cursor(transaction, self._tree.name), self._tree.verifier)
         rows: dict[bytes, Record] = {}
         key = first_index_key(changes, b"")
         pages = 0
         while key is not None and (pages_max is None or pages < pages_max):
             old: list[Block] = []
             if last_block is not None:
-                seek(cursor, INDEX_BLOCK_PREFIX + min(key, last_block))
+                cursor.set_range(INDEX_BLOCK_PREFIX + min(key, last_block))
                 old = _blocks_from(cursor, 1)
             new = self._merged(changes, key, old, last_block)
             if new != old and old and old[0][0] != last_block and (len(new) > 1 or any(map(is_underfull, new))):
@@ -171,32 +173,33 @@ class Indexer:
             self._building, self._unbuilt = lacking, [(b"", start, end) for start, end in ranges_in(lacking)]
             self._tracked, self._kept = _union(self._tracked, lacking), _union(self._kept, lacking)
         with self._changing() as transaction:
-            for _, block in blocks_of(self._next_keys(transaction.cursor(self._tree.database)), ONE_BLOCK):
+            for _, block in blocks_of(self._next_keys(self._state.tree_cursor(transaction)), ONE_BLOCK):
                 self._tree.put(transaction, self._rows_for(transaction, block, None)[1])
             complete = self._state.indexed if self._unbuilt else _union(self._state.indexed, self._building)
             self._put_marker(transaction, complete)
         self._state.indexed = complete
         return True
 
-    def _next_keys(self, cursor: Cursor) -> dict[bytes, dict[bytes, Record | None]]:
+    def _next_keys(self, cursor: TreeCursor) -> dict[bytes, dict[bytes, Record | None]]:
         """Read the next rows of the build. Each is verified, because its key gets a new checksum in the index."""
         found: dict[bytes, dict[bytes, Record | None]] = {}
         unbuilt, rows_left, bytes_left = self._unbuilt, BUILT_ROWS_MAX, STEP_BYTES_MAX
         while unbuilt and rows_left > 0 and bytes_left > 0:
             _, start, end = heapq.heappop(unbuilt)
-            if not seek(cursor, start) or cursor.key() >= end:
+            if not cursor.set_range(start) or cursor.key() >= end:
                 continue
             slot_end = prefix_range(cursor.key()[:_HEAD_BYTES]).end
             if slot_end < end:
                 heapq.heappush(unbuilt, (b"", slot_end, end))
-            rows = read_rows(cursor, start, min(end, slot_end), SLOT_ROWS_MAX)
-            keys = found.setdefault(rows[0][0][: SHARD_KEY.size], {})
-            for db_key, record in rows:
-                check_record(key := db_key[SHARD_KEY.size :], record)
+            start = cursor.key()  # A range may span several namespaces.
+            prefix = start[: SHARD_KEY.size]
+            keys = found.setdefault(prefix, {})
+            for key, record in islice(cursor.rows(start, min(end, slot_end)), SLOT_ROWS_MAX):
                 keys[key] = record[:HEADER_BYTES]
-                bytes_left -= len(record)
-            rows_left -= len(rows)
-            heapq.heappush(unbuilt, (rows[-1][0][_HEAD_BYTES:], rows[-1][0] + b"\0", min(end, slot_end)))
+                rows_left, bytes_left = rows_left - 1, bytes_left - len(record)
+                if bytes_left <= 0:
+                    break
+            heapq.heappush(unbuilt, (key[SLOT_BYTES:], prefix + key + b"\0", min(end, slot_end)))
         return found
 
     def sweep(self, owned: list[tuple[bytes, bytes]]) -> bool:
@@ -212,9 +215,9 @@ class Indexer:
         rows: dict[bytes, Record] = {}
         complete = bounds_of(each for each in owned if covers(self._state.indexed, *each))
         with self._changing() as transaction:
-            cursor = transaction.cursor(self._tree.database)
+            cursor = self._state.tree_cursor(transaction)
             old: list[Block] = []
-            pages, is_found = 0, seek(cursor, INDEX_BLOCK_PREFIX + self._swept_to)
+            pages, is_found = 0, cursor.set_range(INDEX_BLOCK_PREFIX + self._swept_to)
             while is_found and pages < MERGED_PAGES_MAX and (following := _blocks_from(cursor, 1)):
                 old += following
                 pages += pages_of(following[0])
@@ -254,7 +257,7 @@ def _without(bounds: Bounds, start: bytes, end: bytes) -> Bounds:
     )
 
 
-def _blocks_from(cursor: Cursor, count: int) -> list[Block]:
+def _blocks_from(cursor: RunCursor | TreeCursor, count: int) -> list[Block]:
     """Return up to ``count`` blocks from the cursor's position on, and move the cursor past them."""
     blocks: list[Block] = []
     while len(blocks) < count and (block := block_at(cursor)) is not None:
@@ -263,7 +266,7 @@ def _blocks_from(cursor: Cursor, count: int) -> list[Block]:
     return blocks
 
 
-def _next_blocks(runs: list[Cursor], start: bytes) -> tuple[tuple[bytes, ...], bytes]:
+def _next_blocks(runs: list[RunCursor], start: bytes) -> tuple[tuple[bytes, ...], bytes]:
     """Return blocks of ``runs``, in their order, that have all entries from the user key ``start`` up to some end.
 
     Also returns that end, which is empty if no entries follow. The run that is furthest behind is always read next, so
@@ -281,9 +284,10 @@ def _next_blocks(runs: list[Cursor], start: bytes) -> tuple[tuple[bytes, ...], b
     return tuple([block for blocks in found for block in blocks]), behind[0][0] if behind else b""
 
 
-def _last_block(cursor: Cursor) -> bytes | None:
+def _last_block(cursor: TreeCursor) -> bytes | None:
     """Return the last user key in the blocks of the main tree, or None if it has no blocks."""
-    block = block_at(cursor) if (cursor.prev() if seek(cursor, INDEX_END) else cursor.last()) else None
+    cursor.set_range(INDEX_END)
+    block = block_at(cursor) if cursor.prev() else None
     return None if block is None else block[0]
 
 

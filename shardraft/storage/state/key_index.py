@@ -9,7 +9,7 @@ consists of *blocks* (``octets.blocks``), each stored as a record under its last
 - The main tree may also have entries that no shard owns any more, so a read selects the ranges of its shards.
 - The *marker* lists the ranges of database keys for which the index is complete. It is read for no others.
 
-Blocks and the marker are ordinary records, so the checksums, the digests and the daily scrub cover them like rows.
+Blocks and the marker are ordinary records, so they are verified like rows (``lookups``, ``seals``).
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ from shardraft.kv.records import HEADER_BYTES, Record
 from shardraft.kv.scan import KEY_BYTES, ROW_BYTES, IndexedKeys, keys_after, keys_through
 from shardraft.kv.time_slice import TimeSlice
 from shardraft.octets.blocks import count_deletions
-from shardraft.octets.functions import find_row, first_index_key, list_index, open_record
+from shardraft.octets.functions import first_index_key, list_index
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.storage.environment import CORRUPTION_ADVICE
 from shardraft.storage.layout import INDEX_BLOCK_PREFIX, INDEX_END, SHARD_KEY
-from shardraft.storage.state.lookups import seek
+from shardraft.storage.state.lookups import TreeCursor
+from shardraft.storage.state.seals import RunCursor, SealedRun
 
 Bounds: TypeAlias = tuple[bytes, ...]
 """A set of database keys, as the ascending starts and ends of ranges that do not touch."""
@@ -66,42 +67,33 @@ def covers(bounds: Bounds, start: bytes, end: bytes) -> bool:
     return position % 2 == 1 and end <= bounds[position]
 
 
-def block_at(cursor: Any) -> tuple[bytes, bytes] | None:
+def block_at(cursor: RunCursor | TreeCursor) -> tuple[bytes, bytes] | None:
     """Return the last user key and the verified block at a cursor, or None if the cursor is not at a block."""
-    db_key = bytes(cursor.key())
+    db_key = cursor.key()
     if not db_key.startswith(INDEX_BLOCK_PREFIX):
         return None
-    last = db_key[_PREFIX_BYTES + 1 :]
-    opened = open_record(db_key[_PREFIX_BYTES:], bytes(cursor.value()))
-    if opened is None:
-        raise damaged_index(last)
-    return last, opened[1]
+    return db_key[_PREFIX_BYTES + 1 :], bytes(cursor.value()[HEADER_BYTES:])
 
 
-def may_have_keys(run: Any, within: KeyRange) -> bool:
-    """Returns False if the blocks of a run, given as a cursor, show that it has no row for these user keys."""
-    found = block_at(run) if run.set_range(INDEX_BLOCK_PREFIX + within.start) else None
+def may_have_keys(run: RunCursor, within: KeyRange) -> bool:
+    """Returns False if the blocks of a run show that it has no row for these user keys."""
+    run.set_range(INDEX_BLOCK_PREFIX + within.start)
+    found = block_at(run)
     if found is None:
-        return bool(run.first()) and bytes(run.key()) >= INDEX_END  # Runs from before the index have no blocks.
+        return run.set_range(b"") and run.key() >= INDEX_END  # Runs from before the index have no blocks.
     return within.holds(first_index_key(found[1], within.start) or within.start)
-
-
-def damaged_index(user_key: bytes) -> StorageError:
-    return StorageError(f"the key index is damaged near key {user_key[:64]!r}: {CORRUPTION_ADVICE}")
 
 
 class _Source:
     """The position of a read in the blocks of one run, or of the main tree."""
 
-    __slots__ = ("_cursor", "_reverse", "block", "database", "edge", "rows")
+    __slots__ = ("_cursor", "_reverse", "block", "edge", "run")
 
-    def __init__(self, cursor: Any, database: Any, reverse: bool) -> None:
+    def __init__(self, cursor: RunCursor | TreeCursor, run: SealedRun | None, reverse: bool) -> None:
         self._cursor = cursor
         self._reverse = reverse
-        self.database = database
-        """The run's database, or None for the main tree."""
-        self.rows: Any = None
-        """A second cursor, for the rows of a run. It is opened when the first row is needed."""
+        self.run = run
+        """None for the main tree."""
         self.block = b""
         self.edge = b""
         """The block's last user key in the direction of the read."""
@@ -112,16 +104,14 @@ class _Source:
         db_key = INDEX_BLOCK_PREFIX + within.start
         if self._reverse:
             db_key = INDEX_BLOCK_PREFIX + within.end if within.end else INDEX_END
-        is_found = seek(cursor, db_key) if self.database is None else cursor.set_range(db_key)
+        is_found = cursor.set_range(db_key) and self._load()
         if not self._reverse:
-            return bool(is_found) and self._load()
-        if is_found and self._load() and self.edge < within.end:
-            return True
-        return bool(cursor.prev() if is_found else cursor.last()) and self._load()
+            return is_found
+        return (is_found and self.edge < within.end) or self.advance()
 
     def advance(self) -> bool:
         """Move to the next block. Returns whether there is one."""
-        return bool(self._cursor.prev() if self._reverse else self._cursor.next()) and self._load()
+        return (self._cursor.prev() if self._reverse else self._cursor.next()) and self._load()
 
     def _load(self) -> bool:
         found = block_at(self._cursor)
@@ -137,7 +127,7 @@ def _count_shadowed(sources: list[_Source], part: KeyRange, bounds: Bounds) -> i
 
     The main tree is left out, because during a merge it also has the runs' live entries.
     """
-    blocks = tuple([source.block for source in sources if source.database is not None])
+    blocks = tuple([source.block for source in sources if source.run is not None])
     if len(blocks) < 2:
         return 0
     stored = sum([len(list_index((block,), part.start, part.end, bounds)[0]) for block in blocks])
@@ -164,12 +154,12 @@ class IndexRead:
         self._records: list[Record] = []
         self._record_bytes = 0
 
-    def read(self, runs: Sequence[Any], bounds: Bounds, within: KeyRange) -> IndexedKeys:
+    def read(self, runs: Sequence[SealedRun], tree: TreeCursor, bounds: Bounds, within: KeyRange) -> IndexedKeys:
         """Read the keys inside ``bounds``; see ``host.ports.Store.read_index``. ``runs`` must be newest first."""
         transaction, reverse = self._transaction, self._reverse
         self._time_slice.count_read()
-        sources = [_Source(transaction.cursor(run), run, reverse) for run in runs]
-        sources.append(_Source(transaction.cursor(), None, reverse))
+        sources = [_Source(RunCursor(run, transaction.cursor(run.database)), run, reverse) for run in runs]
+        sources.append(_Source(tree, None, reverse))
         sources = [source for source in sources if source.begin(within)]
         last: bytes | None = None
         block_bytes = 0
@@ -191,7 +181,7 @@ class IndexRead:
             for source in sources:
                 if source.edge == edge:
                     block_bytes += len(source.block)
-                    if source.database is not None:
+                    if source.run is not None:
                         self.dead_rows += count_deletions(source.block)
             if len(runs) > 1 and next(_parts_passed) % _PARTS_PER_SAMPLE == 0:
                 self.dead_rows += _PARTS_PER_SAMPLE * _count_shadowed(sources, part, bounds)
@@ -225,12 +215,8 @@ class IndexRead:
         return count
 
     def _add_record(self, db_key: bytes, source: _Source) -> None:
-        if source.database is None:
-            found = self._transaction.get(db_key)
-        else:
-            if source.rows is None:
-                source.rows = self._transaction.cursor(source.database)
-            found = find_row(source.rows.value(), db_key) if source.rows.set_range(db_key) else None
+        run = source.run
+        found: Any = self._transaction.get(db_key) if run is None else run.find(self._transaction, db_key)
         if not found:
             raise StorageError(
                 f"the key index has the key {db_key[_HEAD_BYTES:][:64]!r}, but its row is missing: {CORRUPTION_ADVICE}"

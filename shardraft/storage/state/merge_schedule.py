@@ -21,9 +21,9 @@ A flush merges about as much cost as it adds. A small flush merges more if the m
 INDEX_SHARE: Final = 4
 """The cost of a run includes 1 / ``INDEX_SHARE`` of the cost of its rows for the key index."""
 READ_SHARE: Final = 16
-"""Verifying or dropping a run counts as 1 / ``READ_SHARE`` of its cost towards a flush's share of the merging.
+"""Dropping a run counts as 1 / ``READ_SHARE`` of its cost towards a flush's share of the merging.
 
-Both read the whole run, which takes seconds for all runs of a merge if they have left the page cache. Without a cost,
+It reads the whole run, which takes seconds for all runs of a merge if they have left the page cache. Without a cost,
 the write buffers would get no room meanwhile. The schedule omits this cost.
 """
 RUNS_PER_FLUSH_MAX: Final = 2

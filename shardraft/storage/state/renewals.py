@@ -9,7 +9,6 @@ records that they return, so snapshots and backups contain no separate renewals.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 from shardraft.config import EXPIRING_KEY_BYTES_MAX
 from shardraft.kv.commands import Expiring
@@ -17,7 +16,7 @@ from shardraft.kv.records import Record, check_record, decode_record, encode_rec
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, Renewal, renewed
 from shardraft.kv.state_machine import MachineImage
 from shardraft.storage.layout import RENEWAL_PREFIX
-from shardraft.storage.state.lookups import check_absent, seek
+from shardraft.storage.state.lookups import TreeCursor
 from shardraft.storage.state.runs import DELETED, Row
 
 
@@ -27,22 +26,20 @@ class StoredRenewals:
     They are read through a cursor on the expiries database.
     """
 
-    def __init__(self, cursor: Any, prefix: bytes) -> None:
+    def __init__(self, cursor: TreeCursor, prefix: bytes) -> None:
         self._cursor = cursor
         self._prefix = prefix + RENEWAL_PREFIX
 
     def exist(self) -> bool:
-        return seek(self._cursor, self._prefix, order_only=True) and bytes(self._cursor.key()).startswith(self._prefix)
+        return self._cursor.set_range(self._prefix) and self._cursor.key().startswith(self._prefix)
 
     def find(self, key: bytes) -> Renewal | None:
         """Return the stored renewal of a routing key, or None. Raises ``StorageError`` on corruption."""
         if len(key) > EXPIRING_KEY_BYTES_MAX:
             return None
-        found = self._cursor.get(self._prefix + key)
-        if found is None:
-            check_absent(self._cursor, self._prefix + key, order_only=True)
+        record = self._cursor.get(self._prefix + key)
+        if record is None:
             return None
-        record = bytes(found)
         check_record(key, record)
         return Renewal(revision_in(record), expiry_in(record))
 

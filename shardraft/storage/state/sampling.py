@@ -17,12 +17,12 @@ from shardraft.kv.sample import EMPTY_SAMPLE, RESOLUTION_MAX, UNIT_BYTES_MAX, Gr
 from shardraft.kv.state_machine import MachineImage, MachineState
 from shardraft.octets.functions import crc32
 from shardraft.storage.environment import META
-from shardraft.storage.layout import RUNS_KEY, SHARD_KEY, decode_runs
+from shardraft.storage.layout import SHARD_KEY
 from shardraft.storage.state.digests import read_rows
 from shardraft.storage.state.namespaces import KeyNamespace
 from shardraft.storage.state.pages import HEADER, ROW
 from shardraft.storage.state.reading import KEYS, MACHINES, StateReader
-from shardraft.storage.state.runs import RUN_NAMES, Row, rows_of_run
+from shardraft.storage.state.runs import RUNS_MAX, Row, rows_of_run
 from shardraft.types import ShardId
 
 HOST_RESOLUTION: Final = 16_384
@@ -100,8 +100,8 @@ class Samples:
 
     def _add_runs(self, shard: ShardId, namespace: KeyNamespace) -> None:
         with self._state.prefetcher.bulk_read(), self._state.reading(META) as transaction:
-            for run in reversed(decode_runs(transaction.get(RUNS_KEY))):
-                rows = rows_of_run(self._state.prefetcher.cursor(transaction, RUN_NAMES[run]), namespace.start)
+            for run in reversed(self._state.run_cursors(transaction, range(RUNS_MAX))):
+                rows = rows_of_run(run, namespace.start)
                 changes = _changes_of(takewhile(lambda row: row[0] < namespace.end, rows))
                 self._samples[shard] = self.updated(self.of(shard), changes)
 

@@ -1,8 +1,8 @@
 """Detects corruption that would make stored keys appear absent.
 
-When a lookup finds no key, the rows on both sides of its position are verified. In addition, a host *scrubs* all rows
-once a day. The scrub checks that each record of the main tree matches its checksum, that each row sorts after the
-previous one and is found by a lookup, and that all rows together, and the runs, match the digests.
+Reads verify only the rows that they meet. In addition, a host *scrubs* all rows once a day. The scrub checks that each
+record of the main tree matches its checksum, that each row sorts after the previous one and is found by a lookup, and
+that all rows together, and the runs, match the digests. See docs/internals/storage.md, "What only the scrub finds".
 """
 
 from __future__ import annotations
