@@ -51,7 +51,7 @@ class CutRead:
         """For each shard, the lowest applied index and the last atomic write of its replies, which may be several."""
         needs: list[dict[ShardId, Index]] = []
         for shard, applied, encoded in self._replies:
-            index, last_atomic, encoded_needs = decode_read_indexes(encoded)
+            index, last_atomic, _, encoded_needs = decode_read_indexes(encoded)
             if shard in spans:
                 index = min(index, unheld[shard])
                 applied, last_atomic = min(applied, spans[shard][0]), max(last_atomic, spans[shard][1])
