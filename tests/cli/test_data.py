@@ -25,6 +25,7 @@ def test_ls_lists_one_level_page_by_page(shardraft, monkeypatch):
     for key in ("a", "b/1", "b/2", "c:1", "c:2"):
         shardraft("put", f"ls/{key}", "")
     assert shardraft("ls", "ls/").split() == ["ls/a", "ls/b/", "ls/c:1", "ls/c:2"]
+    assert shardraft("ls", "ls/", "--no-whole") == shardraft("ls", "ls/")
     assert shardraft("ls", "ls/", "--limit", "3").split() == ["ls/a", "ls/b/", "ls/c:1"]
     assert json.loads(shardraft("ls", "ls/", "--separator", ":", "--after", "ls/b/2", "--json")) == {"key": "ls/c:"}
     assert "separator" in shardraft("ls", "--separator", "", code=2)

@@ -3,26 +3,24 @@
 import errno
 import json
 import os
-import random
 import re
 import signal
 import subprocess
 import sys
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 
+import attrs
 import pytest
 
 from shardraft import testing
 from shardraft.bulk.spool import BUFFER_BYTES_MAX
 from shardraft.cli import export
 from shardraft.cli.main import run
+from shardraft.errors import NotWhole
+from shardraft_router import draining_scan
 from shardraft_router.blocking import Delete, Keep, Put, open_router
-from shardraft_router.blocking.scan_with_changes import BlockingScanWithChanges
-from shardraft_router.core.whole.scans import CATCH_UP_INTERVAL_US
-from shardraft_router.scan import HistoryLost
+from shardraft_router.blocking.draining_scan import BlockingDrainingScan
 from tests.eventually import eventually
 from tests.tls.test_clusters import TappedHost
 
@@ -31,7 +29,6 @@ pytestmark = pytest.mark.slow
 ACCOUNTS = [f"bank/{number}" for number in range(40)]
 FILLERS = 6000
 """Enough keys for several pages."""
-LOG_BYTES_MAX = 2 << 20
 LARGE_VALUES = (BUFFER_BYTES_MAX >> 20) + 4
 WITHOUT_SQLITE = "import sys; sys.modules['_sqlite3'] = None"
 
@@ -68,15 +65,20 @@ def records_of(router, prefix=""):
 @pytest.fixture
 def between_pages(monkeypatch):
     """A list of actions. An export runs and removes the first one after each step that has returned rows."""
-    actions, read = [], BlockingScanWithChanges.read
+    actions, read, create = [], BlockingDrainingScan.read, draining_scan.CutScan
 
     def read_and_act(scan):
-        step = read(scan)
-        if actions and step is not None and step[0]:
+        rows, early_rows = read(scan)
+        if actions and rows:
             actions.pop(0)()
-        return step
+        return rows, early_rows
 
-    monkeypatch.setattr(BlockingScanWithChanges, "read", read_and_act)
+    def without_holding_back(core, *arguments):
+        core.limits = attrs.evolve(core.limits, whole_rows_max=1)
+        return create(core, *arguments)
+
+    monkeypatch.setattr(BlockingDrainingScan, "read", read_and_act)
+    monkeypatch.setattr(draining_scan, "CutScan", without_holding_back)
     return actions
 
 
@@ -85,9 +87,7 @@ def command(hosts, *arguments):
 
 
 @pytest.mark.parametrize(("partitioning", "prefix"), [("hash", ""), ("hash", "bank/"), ("range", "")])
-def test_changes_are_in_place_through_a_split_and_a_compaction(tmp_path, between_pages, partitioning, prefix):
-    """The export may start again on a slow machine, because `compact` spares its changes only for a few seconds."""
-
+def test_later_batches_are_omitted_through_a_split_and_a_compaction(tmp_path, between_pages, partitioning, prefix):
     def split():
         change_everything(router, 1)
         router.admin.split(1)
@@ -103,77 +103,45 @@ def test_changes_are_in_place_through_a_split_and_a_compaction(tmp_path, between
     ):
         fill(router)
         router.admin.reshape(on=True)
+        expected = records_of(router, prefix)
         between_pages += split, compact, lambda: change_everything(router, 4)
         assert command(hosts, "export", tmp_path / "out", "--prefix", prefix) == 0
         assert not between_pages
-        assert records_in(tmp_path / "out") == records_of(router, prefix)
+        assert records_in(tmp_path / "out") == expected
 
 
 def test_a_leader_may_fail(tmp_path, between_pages):
     with testing.cluster(hosts=3) as hosts, open_router(hosts.endpoints, timeout_seconds=60) as router:
         fill(router)
+        expected = records_of(router)
         between_pages += lambda: change_everything(router, 1), hosts.kill_leader, lambda: change_everything(router, 2)
         assert command(hosts, "export", tmp_path / "out") == 0
         assert not between_pages
-        assert records_in(tmp_path / "out") == records_of(router)
+        assert records_in(tmp_path / "out") == expected
 
 
-def test_an_export_that_has_lost_the_history_starts_again(tmp_path, between_pages, capsys):
-    def overrun():
-        with router.watch(key="other") as changes:
-            token = changes.token
-        router.put("other", b"")
-        change_everything(router, 1)
+@pytest.mark.parametrize("policy", [[], ["--stale"]])
+def test_batches_may_replace_more_than_the_pins_hold(tmp_path, between_pages, capsys, monkeypatch, policy):
+    """Each batch replaces a third of the budget, including keys that were drained after the previous one."""
+    large, scans, read = [f"k/last/{number:02}" for number in range(80)], [], BlockingDrainingScan.read
 
-        def is_compacted():
-            router.put_many({f"large/{number}": bytes(LOG_BYTES_MAX // 4) for number in range(8)})
-            return command(hosts, "watch", "--key", "other", "--token", token, "--limit", 1)
+    def rewrite(first):
+        router.batch([Put(key, b"%02d" % first * 12_000) for key in large[first : first + 15]])
+        driver, scan = scans[-1]._find()
+        eventually(lambda: driver.run(driver.sleep, 0.01) or scan._cursor._renewals.drained)
 
-        eventually(is_compacted, within_seconds=120)
-
-    config = {"limits": {"log_bytes_max": LOG_BYTES_MAX}}
-    with testing.cluster(hosts=1, shards=1, config=config) as hosts, open_router(hosts.endpoints) as router:
-        fill(router)
-        between_pages.append(overrun)
-        assert command(hosts, "export", tmp_path / "out", "--prefix", "bank/") == 0
-        assert records_in(tmp_path / "out") == records_of(router, "bank/")
-    assert capsys.readouterr().err.count("starting again") == 1
-
-
-def test_the_total_is_right_beside_transfers_and_writes_of_several_histories(tmp_path, between_pages, capsys):
-    def transfer(transaction):
-        source, target = random.sample(ACCOUNTS, 2)
-        transaction.add(source, -7)
-        transaction.add(target, 7)
-
-    def keep_transferring():
-        while not is_done.is_set():
-            router.transact(transfer)
-
-    def write_a_third_of_a_log():
-        catch_up_at = time.monotonic() + CATCH_UP_INTERVAL_US / 1e6
-        router.put_many({f"large/{number}": bytes(LOG_BYTES_MAX // 24) for number in range(8)})
-        eventually(lambda: time.monotonic() > catch_up_at)
-
-    is_done, config = threading.Event(), {"limits": {"log_bytes_max": LOG_BYTES_MAX}}
+    monkeypatch.setattr(BlockingDrainingScan, "read", lambda scan: scans.append(scan) or read(scan))
     with (
-        testing.cluster(hosts=1, config=config) as hosts,
+        testing.cluster(hosts=1, config={"limits": {"pins_bytes_max": 1 << 20}}) as hosts,
         open_router(hosts.endpoints, timeout_seconds=60) as router,
-        ThreadPoolExecutor() as threads,
     ):
-        fill(router)
-        router.put_many({f"more/{number}": b"" for number in range(3 * FILLERS)})
-        between_pages += [write_a_third_of_a_log] * 18
-        writers = [threads.submit(keep_transferring) for _ in range(2)]
-        try:
-            assert command(hosts, "export", tmp_path / "out") == 0
-        finally:
-            is_done.set()
-        for writer in writers:
-            writer.result()
+        router.put_many({f"k/{number}": b"" for number in range(2 * FILLERS)} | dict.fromkeys(large, b"v" * 24_000))
+        expected = records_of(router, "k/")
+        between_pages += [partial(rewrite, first) for first in range(0, 70, 10)]
+        assert command(hosts, "export", tmp_path / "out", "--prefix", "k/", *policy) == 0
     assert not between_pages
     assert "starting again" not in capsys.readouterr().err
-    assert sum(int(value) for key, value, _ in records_in(tmp_path / "out") if key in ACCOUNTS) == 100 * len(ACCOUNTS)
+    assert records_in(tmp_path / "out") == expected
 
 
 def test_a_certificate_that_only_reads_a_prefix_works(tmp_path, between_pages):
@@ -181,11 +149,12 @@ def test_a_certificate_that_only_reads_a_prefix_works(tmp_path, between_pages):
         host = TappedHost(tmp_path, stack)
         router = stack.enter_context(open_router(host.endpoint, certificates=host.admin, timeout_seconds=60))
         fill(router)
+        expected = records_of(router, "bank/")
         between_pages += lambda: change_everything(router, 1), lambda: router.batch([Put("bank/", b""), Put("x", b"")])
         target = ["--endpoint", host.endpoint, "--certificates", str(host.ca.issue("audit", "read", prefix=b"bank/"))]
         assert run(["export", str(tmp_path / "out"), "--prefix", "bank/", "--timeout", "60", *target]) == 0
         assert not between_pages
-        assert records_in(tmp_path / "out") == records_of(router, "bank/")
+        assert records_in(tmp_path / "out") == expected
 
 
 @pytest.fixture(scope="module")
@@ -197,20 +166,18 @@ def hosts():
         yield hosts
 
 
-def test_a_stale_export_is_not_spooled(hosts, tmp_path, monkeypatch):
-    monkeypatch.setattr(export, "Spool", None)
-    assert command(hosts, "export", tmp_path / "out", "--prefix", "large/0", "--stale") == 0
-    assert len(records_in(tmp_path / "out")) == 1
+def test_the_starts_are_limited_and_the_advice_works(hosts, tmp_path, between_pages, capsys, monkeypatch):
+    def lose_pin():
+        between_pages.insert(0, lambda: None)
+        raise NotWhole("the pin is lost")
 
-
-def test_the_starts_are_limited(hosts, tmp_path, between_pages, capsys):
-    def lose_history():
-        raise HistoryLost("lost")
-
-    between_pages += [lose_history] * (export.STARTS_MAX + 1)
+    between_pages += [lambda: None, *[lose_pin] * (export.STARTS_MAX + 1)]
     assert command(hosts, "export", tmp_path / "out") == 3
-    assert (len(between_pages), list(tmp_path.iterdir())) == (1, [])
-    assert "faster than the export could follow" in capsys.readouterr().err
+    errors = capsys.readouterr().err
+    assert (errors.count("starting again"), list(tmp_path.iterdir())) == (export.STARTS_MAX - 1, [])
+    monkeypatch.setattr(export, "Spool", None)
+    assert command(hosts, "export", tmp_path / "out", errors.split()[-1]) == 0
+    assert len(records_in(tmp_path / "out")) == LARGE_VALUES
 
 
 def test_both_phases_show_their_progress(hosts, tmp_path, monkeypatch, capsys):

@@ -5,7 +5,7 @@ import pytest
 
 import shardraft
 from shardraft import testing
-from shardraft_router import Bounded, Delete, Put, Stale, open_router
+from shardraft_router import Bounded, Delete, Linearizable, Put, Stale, open_router
 from shardraft_router.values import WHOLE_AT_ANY_REPLICA
 from tests.router.server import serving
 
@@ -28,6 +28,10 @@ async def listed(scan):
         (lambda router: router.scan_page(policy=WHOLE_AT_ANY_REPLICA), True),
         (lambda router: router.count(policy=WHOLE_AT_ANY_REPLICA), True),
         (lambda router: router.children(policy=WHOLE_AT_ANY_REPLICA), False),
+        (lambda router: router.get_many(["a", "b"], whole=False), False),
+        (lambda router: listed(router.bucket("b/").scan(whole=False)), False),
+        (lambda router: router.scan_page(whole=False), False),
+        (lambda router: router.count(whole=False), False),
         (lambda router: router.get_many(["a"]), False),
         (lambda router: router.get_many(["a", "b"], Stale()), False),
         (lambda router: listed(router.scan(policy=Bounded(0))), False),
@@ -36,7 +40,7 @@ async def listed(scan):
         (lambda router: router.transact(lambda transaction: transaction.get_many(["a"])), False),
     ],
 )
-async def test_only_linearizable_reads_of_several_keys_ask_for_a_summary(call, is_whole):
+async def test_without_cuts_only_linearizable_reads_of_several_keys_ask_for_a_summary(call, is_whole):
     async with serving() as server, open_router(server.endpoints) as router:
         await call(router)
         assert any(getattr(request, "wants_summary", False) for _, request in server.requests) == is_whole
@@ -45,7 +49,7 @@ async def test_only_linearizable_reads_of_several_keys_ask_for_a_summary(call, i
 async def assert_whole_beside_moves(router):
     """Each of two tasks keeps moving a value to a new key, so there are always two keys."""
     names = [f"{letter}{number}" for letter in "az" for number in range(6)]
-    await router.put_many({"a0": b"", "z0": b""})
+    await router.batch([Put("a0", b""), Put("z0", b"")])
 
     async def move(first):
         while True:
@@ -55,11 +59,15 @@ async def assert_whole_beside_moves(router):
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(move, 0)
         tasks.start_soon(move, 6)
-        for _ in range(20):
-            assert len(await router.get_many(names)) == 2
-            assert len(await listed(router.scan(ordered=False))) == 2
-            assert len((await router.scan_page(reverse=True, limit=3)).items) == 2
-            assert await router.count() == 2
+        for policy in [Linearizable(), Stale(), Bounded(1), router.causal()] * 5:
+            sizes = {
+                len(await router.get_many(names, policy)),
+                len(await listed(router.scan(ordered=False, policy=policy))),
+                len((await router.scan_page(reverse=True, limit=3, policy=policy)).items),
+                await router.count(policy=policy),
+                len(await router.children(policy=policy)),
+            }
+            assert sizes <= ({0, 2} if isinstance(policy, Stale | Bounded) else {2}), "a replica may still be empty"
         tasks.cancel_scope.cancel()
 
 
