@@ -17,6 +17,7 @@ from shardraft.errors import ErrorCode, InvalidArgument, PermissionDenied, Proto
 from shardraft.kv.commands import CHECK_RANGE, KEEP, Batch
 from shardraft.kv.ranges import decode_query
 from shardraft.reporting import shown
+from shardraft.requests.cuts import decode_cut_request
 from shardraft.requests.kinds import Right
 from shardraft.requests.locks import ClaimClientsRequest
 from shardraft.requests.snapshot_reads import batch_of_read
@@ -197,7 +198,10 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int, prefixes: Prefixe
         if request.only and (request.round > 1 or request.cut):
             return [key[slot_bytes:] for key in request.only]
         keys = KeyRange(request.start, request.end)
-        return [] if keys == requests.NO_KEYS else [keys]
+        if keys == requests.NO_KEYS:
+            return []
+        # A watch starts with a request without rows, which may therefore span the same grants as its polls.
+        return _divided([keys], sorted(set(prefixes))) if len(prefixes) > 1 and _omits_rows(request.cut) else [keys]
     if isinstance(request, requests.LockRequest):
         return [prefix_range(request.prefix[slot_bytes:])]
     if isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:
@@ -205,6 +209,13 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int, prefixes: Prefixe
         ranges = _ranges_in(request.bounds)
         return ranges if len(prefixes) == 1 else _divided(ranges, sorted(set(prefixes)))
     return [KeyRange()]
+
+
+def _omits_rows(cut: bytes) -> bool:
+    try:
+        return bool(cut) and decode_cut_request(cut).omits_rows
+    except ValueError:
+        return False
 
 
 def _operated_on(batch: Batch, slot_bytes: int) -> tuple[list[Keys], list[Keys]]:
