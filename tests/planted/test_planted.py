@@ -80,6 +80,9 @@ KNOWN = {
         "watcher-ignores-its-floor",
         "watch-age-ignores-unsent-changes",
         "watch-delivers-part-of-a-batch",
+        "gate-ignores-holds",
+        "gate-ignores-blockers",
+        "token-omits-the-rest-of-its-group",
     ),
     "state machines": (
         "results-lost-across-a-snapshot",
