@@ -53,6 +53,7 @@ class Measuring:
         if voter is None or not voter.serving or voter.raft.leading is None:
             self._pending.fail(pending, NotLeader(leader=0 if voter is None else voter.raft.leader_host, shard=shard))
             return
+        assert shard_map is not None, "a host with replicas must have a shard map"
         sample, key_range = voter.machine.sample(), voter.machine.key_range
         middle, _ = _middle_of(sample, shard_map.partitioning)
         if not middle and (not sample.weights or sample.is_coarse) and shard_map.partitioning is Partitioning.HASH:
