@@ -31,6 +31,10 @@ WANTS_BARE_KEYS: Final = 1 << 35
 """The bit of ``Request.wantsBareKeys`` in that word."""
 WANTS_NEEDS: Final = 1 << 36
 """The bit of ``Request.wantsNeeds`` in that word."""
+IS_CHECKED_LATER: Final = 1 << 37
+"""The bit of ``Request.isCheckedLater`` in that word."""
+WANTS_DELETED_INDEX: Final = 1 << 38
+"""The bit of ``Request.wantsDeletedIndex`` in that word."""
 PADDING: Final = tuple(bytes(count) for count in range(8))
 """``PADDING[n]`` is n zero bytes, for padding to a word boundary."""
 

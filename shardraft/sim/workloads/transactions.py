@@ -22,6 +22,8 @@ class SimTransaction:
 
     def __init__(self, client: SimClient, timeout_us: int, is_nested: bool = False) -> None:
         self.error: ShardraftError | None = None
+        self.guards_other_reads = True
+        """Whether the function may rely on a key while it reads outside the transaction. Any read is then validated."""
         self._core = client.core
         self._sleep: Call | None = None
         clock = client.clock
@@ -57,7 +59,10 @@ class SimTransaction:
                 yield from run.prepare_retry()
             run.begin()
             yield from function(run)
-            yield from run.commit()
+            if run.workspace.is_single_read and not self.guards_other_reads:
+                run.committed = True
+            else:
+                yield from run.commit()
 
     def _wake(self) -> None:
         if self._sleep is not None:
