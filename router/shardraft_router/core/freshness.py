@@ -159,6 +159,10 @@ class Frontier:
         if index > self._indexes.get(shard, 0):
             self._indexes[shard] = index
 
+    def indexes(self) -> dict[ShardId, Index]:
+        """Return a copy of the seen indexes. Each of them is committed."""
+        return dict(self._indexes)
+
     def has_seen_beyond(self, shard: ShardId, index: Index) -> bool:
         return self._indexes.get(shard, 0) > index
 
