@@ -8,9 +8,11 @@ import os
 import statistics
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -28,6 +30,8 @@ SAMPLE_SECONDS_MIN: Final = 0.01
 """Calls are timed in groups that last this long, so that reading the clocks costs little in comparison."""
 WARM_UP_CALLS: Final = 6
 """A host caches a list at its second read, and three hosts may take turns."""
+BESIDE_PERIOD_SECONDS: Final = 0.01
+"""Writes beside a timed call have a fixed rate, so that a system with faster writes is not given more of them."""
 _ROOT: Final = Path(__file__).resolve().parents[2]
 # The checkout comes last in the path, so that it does not replace the interpreter's own shardraft.
 _SERVE: Final = "import sys; sys.path.append(sys.argv[1]); from bench.interfaces.caller import serve; serve()"
@@ -73,7 +77,34 @@ def serve() -> None:
         print(json.dumps(f"{shardraft.RELEASE}, {shardraft.build()}"), flush=True)
         prepared = cache(lambda name: WORKLOADS[name](site))
         for name, interface, seconds in map(json.loads, sys.stdin):
-            print(json.dumps(measure(site, prepared(name), interface, seconds)), flush=True)
+            workload = prepared(name)
+            used = workload.site or site
+            used.select()
+            with repeating(workload.beside and workload.beside(interface.startswith("etcd"))):
+                print(json.dumps(measure(used, workload, interface, seconds)), flush=True)
+
+
+@contextmanager
+def repeating(call: Callable[[], object] | None) -> Iterator[None]:
+    """Make ``call`` in another thread, once in each ``BESIDE_PERIOD_SECONDS`` if it is fast enough."""
+    if call is None:
+        yield
+        return
+    stopped = threading.Event()
+
+    def repeat() -> None:
+        due = time.monotonic()
+        while not stopped.wait(due - time.monotonic()):
+            due = time.monotonic() + BESIDE_PERIOD_SECONDS
+            call()
+
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            stopped.set()
+        running.result()
 
 
 def measure(site: Site, workload: Workload, interface: str, seconds: float) -> Cost | None:

@@ -1,4 +1,4 @@
-"""A blocking gRPC client of etcd's leader. Its methods are named after the corresponding calls of a router."""
+"""A blocking gRPC client of one member of etcd. Its methods are named after the corresponding calls of a router."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from shardraft.shards.keyspace import prefix_range
 
 
 class EtcdCalls:
-    def __init__(self, leader: str) -> None:
+    def __init__(self, endpoint: str) -> None:
         import grpc
 
-        channel = grpc.insecure_channel(leader, options=[("grpc.max_receive_message_length", -1)])
+        channel = grpc.insecure_channel(endpoint, options=[("grpc.max_receive_message_length", -1)])
         decode = {name: each.FromString for name, each in messages.response_classes().items()}
         self._put = channel.unary_unary(messages.PUT)
         self._range = channel.unary_unary(messages.RANGE, response_deserializer=decode["RangeResponse"])
@@ -43,15 +43,18 @@ class EtcdCalls:
         reply = self._txn(messages.txn_request([messages.put_request(*item) for item in items.items()], puts=True))
         return int(reply.header.revision)
 
-    def rewrite(self, keys: Iterable[bytes]) -> None:
-        """Read the keys, and write their values again if none has changed."""
+    def rewrite(self, keys: Iterable[bytes], written: int) -> None:
+        """Read the keys, and write the values of the first ``written`` again if no key has changed."""
+        entries = self._entries(keys)
         # Concatenating protobuf messages merges them into one transaction.
-        commit = b"".join(messages.put_if_request(each.key, each.value, each.revision) for each in self._entries(keys))
+        commit = b"".join(messages.put_if_request(each.key, each.value, each.revision) for each in entries[:written])
+        commit += b"".join(messages.condition_request(each.key, each.revision) for each in entries[written:])
         if not self._txn(commit).succeeded:
             raise RuntimeError("a transaction failed although nothing else writes")
 
-    def scan(self, prefix: bytes, end: bytes = b"") -> list[tuple[bytes, bytes]]:
-        reply = self._range(messages.bounded_request(prefix, end or prefix_range(prefix).end, 0))
+    def scan(self, prefix: bytes, end: bytes = b"", *, is_stale: bool = False) -> list[tuple[bytes, bytes]]:
+        request = messages.bounded_request(prefix, end or prefix_range(prefix).end, 0)
+        reply = self._range(request + messages.SERIALIZABLE if is_stale else request)
         return [(entry.key, entry.value) for entry in reply.kvs]
 
     def children(self, prefix: bytes) -> set[bytes]:

@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
+from functools import cached_property
 from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 from typing import Any, Final
@@ -75,12 +76,14 @@ class HttpCalls:
 
 
 class Site:
-    """Runs the servers until ``stack`` closes. It sets SHARDRAFT_ENDPOINT, for routers and commands."""
+    """Runs the servers until ``stack`` closes."""
 
-    def __init__(self, stack: ExitStack, with_etcd: bool) -> None:
+    def __init__(self, stack: ExitStack, with_etcd: bool, has_learner: bool = False) -> None:
+        self._stack = stack
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        hosts = stack.enter_context(cluster(shards=8))
-        os.environ["SHARDRAFT_ENDPOINT"] = hosts.endpoint
+        hosts = stack.enter_context(cluster(shards=8, learners=int(has_learner)))
+        self._endpoint = hosts.endpoint
+        self.select()
         self.router = stack.enter_context(blocking.open_router(timeout_seconds=TIMEOUT_SECONDS))
         with socket.create_server((LOOPBACK, 0)) as listener:
             command = [*SHARDRAFT, "gateway", f"--socket={listener.fileno()}"]
@@ -96,9 +99,25 @@ class Site:
             servers = EtcdServers(self.directory / "etcd", Cluster())
             stack.callback(servers.kill_all)
             position = asyncio.run(asyncio.wait_for(servers.wait_until_healthy(), TIMEOUT_SECONDS))
-            self._etcd_leader, self.etcd_pids = servers.endpoints[position], servers.pids
-            self.etcd = EtcdCalls(self._etcd_leader)
+            self.etcd = EtcdCalls(servers.endpoints[position])
+            self.etcd_reader = asyncio.run(servers.add_learner()) if has_learner else servers.endpoints[position]
+            """The member that etcdctl uses: the learner if there is one, or else the leader."""
+            self.etcd_pids = servers.pids
         self._stored: set[bytes] = set()
+
+    def select(self) -> None:
+        """Make new routers and commands use this site."""
+        os.environ["SHARDRAFT_ENDPOINT"] = self._endpoint
+
+    @cached_property
+    def with_learner(self) -> Site:
+        """Other servers, with a learner in each system. Here a learner would add to the cost of every write."""
+        return Site(self._stack, bool(self.etcd_pids), has_learner=True)
+
+    @cached_property
+    def rival(self) -> blocking.Router:
+        """A second router, for the writes beside a timed call."""
+        return self._stack.enter_context(blocking.open_router(self._endpoint, timeout_seconds=TIMEOUT_SECONDS))
 
     def store(self, items: Mapping[bytes, bytes]) -> None:
         """Put the items that are new into each system, and flush them, so that reads do not find them in a buffer."""
@@ -111,7 +130,8 @@ class Site:
 
     def run(self, arguments: Sequence[str], *, is_etcd: bool = False) -> None:
         """Run a command of shardraft or etcdctl, and discard its output."""
-        program = (str(etcdctl_program()), "--endpoints", self._etcd_leader) if is_etcd else SHARDRAFT
+        self.select()
+        program = (str(etcdctl_program()), "--endpoints", self.etcd_reader) if is_etcd else SHARDRAFT
         done = subprocess.run([*program, *arguments], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, check=False)
         if done.returncode:
             raise RuntimeError(f"the command {arguments[0]} failed: {done.stderr.decode(errors='replace')}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
@@ -11,8 +12,9 @@ from typing import Any, Final
 
 import attrs
 
-from bench.interfaces.site import Site
-from bench.interfaces.twins import everything, first, within
+from bench.interfaces.etcd_client import EtcdCalls
+from bench.interfaces.site import TIMEOUT_SECONDS, Site
+from bench.interfaces.twins import everything, first, result_of, run_blocking, within
 from shardraft_router import Put, Stale, command
 
 VALUE: Final = b"v" * 256
@@ -37,6 +39,10 @@ class Workload:
     etcdctl: Sequence[str] | None = None
     before: Callable[[Any], object] | None = None
     """Runs untimed before each call, with a blocking router or with ``EtcdCalls``."""
+    beside: Callable[[bool], Callable[[], object]] | None = None
+    """Gets whether etcd is measured, and returns a call to repeat during the round. Its CPU time is included."""
+    site: Site | None = None
+    """The servers to use instead of the usual ones."""
 
 
 class Rows:
@@ -141,24 +147,42 @@ def batch(count: int, site: Site) -> Workload:
     )
 
 
-def transact(count: int, site: Site) -> Workload:
+def in_transaction(router: Any, is_blocking: bool, function: Callable[[Any], Any]) -> Any:
+    """Run the async ``function`` as a transaction of either kind of router."""
+    return router.transact((lambda transaction: run_blocking(function(transaction))) if is_blocking else function)
+
+
+async def rewrite(keys: Sequence[bytes], written: int, transaction: Any) -> None:
+    """Read ``keys``, and write the values of the first ``written`` again."""
+    values = await result_of(transaction.get_many(keys))
+    for key in keys[:written]:
+        transaction.put(key, values[key])
+
+
+def transact(count: int, site: Site, written: int | None = None) -> Workload:
     keys = keys_of(stored_prefix(site, count, "rewritten"), count)
-
-    def write(transaction: Any, values: dict[bytes, bytes]) -> None:
-        for key in keys:
-            transaction.put(key, values[key])
-
-    def rewrite(transaction: Any) -> None:
-        write(transaction, transaction.get_many(keys))
-
-    async def rewrite_async(transaction: Any) -> None:
-        write(transaction, await transaction.get_many(keys))
-
+    function = partial(rewrite, keys, written or count)
     return Workload(
         units=count,
-        python=lambda router, is_blocking: router.transact(rewrite if is_blocking else rewrite_async),
-        etcd=lambda: site.etcd.rewrite(keys),
+        python=lambda router, is_blocking: in_transaction(router, is_blocking, function),
+        etcd=lambda: site.etcd.rewrite(keys, written or count),
     )
+
+
+def read_only_gets(count: int, site: Site) -> Workload:
+    keys = keys_of(stored_prefix(site, count), count)
+    return attrs.evolve(
+        get_many(count, site), python=lambda router, _: router.transact(lambda each: each.get_many(keys))
+    )
+
+
+def read_only_list(count: int, site: Site) -> Workload:
+    prefix = stored_prefix(site, count)
+
+    def run(router: Any, is_blocking: bool) -> Any:
+        return in_transaction(router, is_blocking, lambda each: everything(is_blocking, each.scan(prefix=prefix)))
+
+    return Workload(units=count, result=count, python=run, etcd=lambda: site.etcd.scan(prefix.encode()))
 
 
 # Ranges.
@@ -204,6 +228,50 @@ def list_beside_writes(count: int, site: Site) -> Workload:
     return attrs.evolve(workload, units=count, result=count, before=write, command=None, etcdctl=None)
 
 
+def scan_beside_transfers(count: int, site: Site) -> Workload:
+    """Meanwhile another client rewrites two random keys of the range in each of its transactions."""
+    workload, random = repeated_list(count, site, "accounts"), Random(1)
+    keys, rival = keys_of(f"accounts{count}/", count), site.rival
+
+    def transfer(is_etcd: bool) -> None:
+        if is_etcd:
+            site.etcd.rewrite(random.sample(keys, 2), 2)
+        else:
+            in_transaction(rival, True, partial(rewrite, random.sample(keys, 2), 2))
+
+    return attrs.evolve(workload, beside=lambda is_etcd: partial(transfer, is_etcd))
+
+
+def stale_list(count: int, usual: Site) -> Workload:
+    site, policy = usual.with_learner, Stale()
+    prefix = stored_prefix(site, count)
+    last = keys_of(prefix, count)[-1]
+    wait_until(lambda: site.router.read(last, policy).tier > 0)
+    wait_until(lambda: site.router.count(prefix=prefix, policy=policy) == count)
+    at_etcd = None
+    if site.etcd_pids:
+        at_etcd = partial(EtcdCalls(site.etcd_reader).scan, prefix.encode(), is_stale=True)
+        wait_until(lambda: len(at_etcd()) == count)
+    return Workload(
+        units=count,
+        result=count,
+        site=site,
+        python=lambda router, is_blocking: everything(is_blocking, router.scan(prefix=prefix, policy=policy)),
+        http=lambda: site.http.count_items(f"kv?prefix={prefix}&policy=stale"),
+        command=["scan", "--stale", prefix],
+        etcd=at_etcd,
+        etcdctl=["get", "--prefix", "--consistency=s", prefix],
+    )
+
+
+def wait_until(is_ready: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not is_ready():
+        if time.monotonic() > deadline:
+            raise RuntimeError("the learner does not serve the stored keys")
+        time.sleep(0.05)
+
+
 def children(count: int, keys_each: int, site: Site) -> Workload:
     prefix = f"tree{count}/"
     suffixes = [b"/%02d" % number for number in range(keys_each)] if keys_each else [b""]
@@ -247,13 +315,18 @@ def delete_prefix(count: int, site: Site) -> Workload:
 # Watches, in-memory replicas and state machines.
 
 
-def catch_up(count: int, site: Site) -> Workload:
-    prefix = f"watched{count}/"
+def catch_up(count: int, site: Site, are_transfers: bool = False) -> Workload:
+    prefix = f"{'transferred' if are_transfers else 'watched'}{count}/"
     with site.router.watch(prefix=prefix) as watch:
         token = watch.token
-    items = dict.fromkeys(keys_of(prefix, count), VALUE)
-    site.router.put_many(items)
-    revision = site.etcd.put_many(items) if site.etcd_pids else 0
+    keys = keys_of(prefix, count)
+    groups = [keys[start : start + 2] for start in range(0, count, 2)] if are_transfers else [keys]
+    for group in groups:
+        if are_transfers:
+            site.router.batch([Put(key, VALUE) for key in group])
+        else:
+            site.router.put_many(dict.fromkeys(group, VALUE))
+    revision = min(site.etcd.put_many(dict.fromkeys(group, VALUE)) for group in groups) if site.etcd_pids else 0
 
     def read(router: Any, is_blocking: bool) -> Any:
         return within(
@@ -345,10 +418,16 @@ WORKLOADS: Final[dict[str, Prepare]] = {
     **_sized("put_many of {} keys", put_many, 4, 1_000),
     **_sized("batch of {} puts", batch, 4, 1_000),
     **_sized("transaction on {} keys", transact, 4, 1_000),
+    **_sized("transaction that reads {} keys and writes one", partial(transact, written=1), 4, 1_000),
+    "read-only transaction of one key": partial(read_only_gets, 1),
+    **_sized("read-only transaction that gets {} keys", read_only_gets, 4, 1_000),
+    **_sized("read-only transaction that lists {} keys", read_only_list, 3, 1_000),
+    **_sized("scan of {} keys beside transfers", scan_beside_transfers, 3, 20_000),
     **_sized("delete_prefix of {} keys", delete_prefix, 3, 3_000),
     "lock, acquired and released": lock,
     "registration, opened and closed": register,
     **_sized("watch that catches up on {} changes", catch_up, 3, 3_000),
+    **_sized("watch that catches up on {} changes of transfers", partial(catch_up, are_transfers=True), 4, 3_000),
     **_sized("opening an in-memory replica of {} keys", open_replica, 3, 20_000),
     **_sized("get from an in-memory replica of {} keys", replica_get, 3, 20_000),
     **_sized("command of a state machine with {} rows", machine_command, 3, 20_000),
@@ -356,4 +435,6 @@ WORKLOADS: Final[dict[str, Prepare]] = {
     **_sized("import of {} keys", import_keys, 3, 20_000),
     "backup": backup,
     "start of a command": lambda _: Workload(command=["--version"], etcdctl=["version"]),
+    # These come last, because their servers keep running.
+    **_sized("stale list of {} keys at a learner", stale_list, 3, 20_000),
 }

@@ -24,7 +24,7 @@ UNLOCK = "/v3lockpb.Lock/Unlock"
 MEMBER_ADD = "/etcdserverpb.Cluster/MemberAdd"
 STATUS = "/etcdserverpb.Maintenance/Status"
 
-_SERIALIZABLE = b"\x38\x01"
+SERIALIZABLE = b"\x38\x01"
 """RangeRequest.serializable (7) = true."""
 KEYS_ONLY = b"\x40\x01"
 """RangeRequest.keys_only (8) = true."""
@@ -64,7 +64,7 @@ def put_request(key: bytes, value: bytes) -> bytes:
 
 def get_request(key: bytes, *, serializable: bool = False) -> bytes:
     """Encode a RangeRequest for one key: key = 1."""
-    return _field(1, key) + (_SERIALIZABLE if serializable else b"")
+    return _field(1, key) + (SERIALIZABLE if serializable else b"")
 
 
 def range_request(start: bytes, limit: int) -> bytes:
@@ -100,10 +100,14 @@ def response_classes() -> dict[str, Any]:
     return dict(import_module("google.protobuf.message_factory").GetMessages([file]))
 
 
+def condition_request(key: bytes, revision: int) -> bytes:
+    """Encode a TxnRequest with one condition: compare = 1, with target = 2 (MOD), key = 3 and mod_revision = 6."""
+    return _field(1, b"\x10\x02" + _field(3, key) + b"\x30" + _varint(revision))
+
+
 def put_if_request(key: bytes, value: bytes, revision: int) -> bytes:
-    """Encode a conditional put as a TxnRequest: compare = 1, with target = 2 (MOD), key = 3 and mod_revision = 6."""
-    compare = b"\x10\x02" + _field(3, key) + b"\x30" + _varint(revision)
-    return _field(1, compare) + txn_request([put_request(key, value)], puts=True)
+    """Encode a conditional put as a TxnRequest."""
+    return condition_request(key, revision) + txn_request([put_request(key, value)], puts=True)
 
 
 def lease_request(seconds: int) -> bytes:

@@ -1,6 +1,7 @@
 """The timing and the tables of ``make bench-interfaces``."""
 
 import sys
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -68,3 +69,33 @@ def test_a_list_is_measured_through_every_interface_beside_a_baseline(tmp_path):
     program.main(["repeated list of 3 keys", *options, "--only", *program.OWN])
     ((_, *ratios),) = Table.read(saved_path("interfaces-baseline", tmp_path)).rows
     assert [ratio.median > 0 for ratio in ratios] == [True] * len(program.OWN)
+
+
+def test_a_failed_write_beside_the_timed_calls_fails_the_run():
+    called = threading.Event()
+
+    def fail():
+        called.set()
+        raise RuntimeError("refused")
+
+    with pytest.raises(RuntimeError, match="refused"), caller.repeating(fail):
+        called.wait()
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_the_workloads_of_transactions_and_whole_reads_run(tmp_path):
+    names = [
+        "transaction on 4 keys",
+        "transaction that reads 4 keys and writes one",
+        "read-only transaction of one key",
+        "read-only transaction that lists 3 keys",
+        "scan of 3 keys beside transfers",
+        "watch that catches up on 4 changes of transfers",
+        "stale list of 3 keys at a learner",
+    ]
+    program.main([*names, "--rounds=1", "--seconds=0", f"--out={tmp_path}", "--only", "trio", "blocking", "HTTP"])
+    rows = Table.read(saved_path("interfaces", tmp_path)).rows
+    assert [(row[0], len([cell for cell in row[1:] if cell])) for row in rows] == [
+        (name, 2 if "transaction" in name else 3) for name in names
+    ]
