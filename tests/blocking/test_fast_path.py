@@ -521,6 +521,22 @@ def test_a_fast_read_outside_a_transaction_makes_it_validate_its_only_key(rig: R
     assert seen == [b"1", b"2"]
 
 
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_read_only_transaction_runs_again_only_after_a_change(rig: Rig, is_changed: bool) -> None:
+    keys = ["{tag}first", "{tag}second"]
+    rig.ordinary.put_many(dict.fromkeys(keys, b"1"))
+    rig.warm_up("transaction", "{tag}")
+    seen = []
+
+    def read(transaction: Any) -> None:
+        seen.append(list(transaction.get_many(keys).values()))
+        if is_changed and len(seen) == 1:
+            rig.ordinary.put(keys[1], b"2")
+
+    rig.router.transact(read)
+    assert seen == ([[b"1", b"1"], [b"1", b"2"]] if is_changed else [[b"1", b"1"]])
+
+
 # --- coverage and limits
 
 

@@ -194,7 +194,9 @@ def test_a_transaction_waits_for_the_feature_level_before_it_validates_absent_ke
         run.workspace.record_read(key, None, 0)
     world.core.tasks.spawn(run.commit())
     world.pass_time(1)
-    assert [request.consistency for _, request in world.sent] == [Consistency.SNAPSHOT]
+    # The fake cluster reports no deleted index, so the second read is inconclusive.
+    reads = [request.consistency for _, request in world.sent if isinstance(request, ReadRequest)]
+    assert reads == [Consistency.LINEARIZABLE, Consistency.SNAPSHOT]
 
 
 def test_a_first_addition_asks_again_for_a_map_that_was_refused():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import attrs
 import pytest
 from hypothesis import given
 
@@ -32,6 +33,7 @@ def request_of(request: ReadRequest) -> Any:
     read.ageUsMax, read.indexMin = request.age_us_max, request.index_min
     read.wantsTtls = request.wants_ttls
     message.continues, message.wantsSummary = request.continues, request.wants_summary
+    message.wantsNeeds, message.isCheckedLater = request.wants_needs, request.is_checked_later
     read.keys = list(request.keys)
     return message
 
@@ -61,7 +63,7 @@ def read_request(frame: bytes) -> ClientRequest | None:
         keys = data_list(message.read.keys)
         read = message.read
         fields = (message.requestId, message.shard, message.epoch, message.timeoutMs)
-        flags = (read.wantsTtls, message.continues, message.wantsSummary)
+        flags = (read.wantsTtls, message.continues, message.wantsSummary, message.wantsNeeds, message.isCheckedLater)
         return ReadRequest(*fields, Consistency(consistency), keys, read.ageUsMax, read.indexMin, *flags)
     except MALFORMED:
         return None
@@ -70,7 +72,7 @@ def read_request(frame: bytes) -> ClientRequest | None:
 def read_reply(frame: bytes) -> ClientReply | None:
     try:
         message = open_message(load("client").Reply, frame)
-        if str(message.which()) != "read" or message.read.hasSummary:  # ``REPLY`` has no summary to decode.
+        if str(message.which()) != "read" or message.read.hasSummary or message.read.hasNeeds:  # ``REPLY`` has neither.
             return None
         read = message.read
         revisions, values = unpack_numbers(read.revisions), data_list(read.values)
@@ -136,3 +138,11 @@ def test_the_fast_decoder_agrees_with_the_library_on_flipped_bits() -> None:
             except ProtocolError as error:
                 raise AssertionError(f"the library reads {expected}") from error
     assert FLIPS // 2 < agreed < 2 * FLIPS
+
+
+@pytest.mark.parametrize("wants_needs", [False, True])
+def test_a_read_that_is_checked_later_is_encoded_as_by_the_library(wants_needs: bool) -> None:
+    request = attrs.evolve(REQUEST, wants_needs=wants_needs, is_checked_later=True)
+    frame = encode_request(request)
+    assert frame == request_of(request).to_bytes()
+    assert decode_read_request(frame) == read_request(frame) == request

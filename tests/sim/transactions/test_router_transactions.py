@@ -12,6 +12,7 @@ from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT
 from shardraft.requests import Consistency
 from shardraft.requests.error_texts import KEY_HELD
 from shardraft.sim.disk import LOG_COMMIT_US
+from shardraft.sim.workloads.transactions import simulated_work
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import UNKNOWN_INDEX, Demand, decode_token
 from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, RETRY_US
@@ -50,7 +51,7 @@ def test_a_batch_reports_revisions_and_conflicts_and_its_token_covers_every_shar
     first, second, third = (key_in(cluster, shard) for shard in (1, 2, 3))
     cluster.wait(written := batch(cluster, [third, first]))
     indexes = decode_token(cluster.client().core.token(Demand(is_causal=True), None)).indexes
-    assert 0 < indexes[1] < indexes[3] == UNKNOWN_INDEX
+    assert all(0 < indexes[shard] < UNKNOWN_INDEX for shard in (1, 3))
     cluster.wait(read := cluster.get(third), refused := batch(cluster, [second, third], ABSENT))
     assert read.revisions[0] == written.revisions[0]
     assert (type(refused.error), refused.error.key, cluster.read(second)) == (Conflict, third, None)
@@ -154,9 +155,15 @@ def test_a_map_of_one_shard_does_not_rule_out_transactions_across_shards():
     cluster.settle()
     log = cluster.host(1).voters[1].log
     last_index = log.last_index
-    assert finish(cluster, start(client, [lambda run: run.read(run.workspace, absent)]))
+
+    def look(run):
+        yield from run.read(run.workspace, absent)
+        cluster.delete(absent[0], via=1)  # After an unseen deletion, a second read cannot validate absent keys.
+        yield simulated_work(client, 50_000)
+
+    assert finish(cluster, start(client, [look]))
     assert client.core.shard_map.shard_by_id(child) is None
-    assert log.last_index > last_index, "only a snapshot read, which takes holds, checks both keys at one moment"
+    assert log.last_index > last_index + 1, "only a snapshot read, which takes holds, checks both keys at one moment"
 
 
 @pytest.mark.heavy

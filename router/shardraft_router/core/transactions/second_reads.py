@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shardraft.errors import ShardraftError
-from shardraft.kv.commands import RANGE_CHECKS_MAX
 from shardraft.requests import Consistency
 from shardraft.requests.cuts import decode_read_indexes
 from shardraft.types import INTEGER_MAX, Index, Revision, ShardId
@@ -14,7 +13,8 @@ from shardraft_router.core.freshness import Frontier
 from shardraft_router.core.scans.cursors import MergedScan
 from shardraft_router.core.scans.ordered_pages import ScanOptions
 from shardraft_router.core.tasks import Steps
-from shardraft_router.core.transactions.ranges import ScannedRange, parts_of
+from shardraft_router.core.transactions.range_snapshots import RangeSnapshot
+from shardraft_router.core.transactions.ranges import ScannedRange
 from shardraft_router.core.transactions.snapshot_fetch import SnapshotReader
 from shardraft_router.core.transactions.workspace import Workspace
 
@@ -39,14 +39,16 @@ class SecondRead:
     def run(
         self, workspace: Workspace, scans: Sequence[ScannedRange], absent: list[bytes], present: list[bytes]
     ) -> Steps:
-        """Read ``scans`` and the single keys again, all at once. Raises the error of a failed read."""
+        """Read ``scans`` and the single keys again, all at once. Raises ``TooLarge``, or the error of a read."""
         core, shard_map = self._core, self._core.shard_map
         assert shard_map is not None
         if any(scan.is_too_large for scan in scans):
             return  # Only its number of keys must be unchanged.
-        may_exceed_limit = len(scans) * len(shard_map.shards) > RANGE_CHECKS_MAX
-        if may_exceed_limit and sum([len(parts_of(shard_map, scan.covered)) for scan in scans]) > RANGE_CHECKS_MAX:
-            return  # The snapshot read refuses these ranges, and that must not depend on other clients' deletions.
+        if len(scans) > 1:
+            # Whether a transaction is too large must not depend on other clients' deletions.
+            snapshot = RangeSnapshot(shard_map, absent)
+            snapshot.add_checks(scans)
+            snapshot.call(self._deadline_us)
         needs: list[tuple[ShardId, Index, bytes]] = []
         groups = [self._get(keys) for keys in (absent, present) if keys]
         if absent:
