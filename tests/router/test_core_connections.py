@@ -4,6 +4,7 @@ import pytest
 
 from shardraft.errors import NotYet, Unavailable
 from shardraft.kv.commands import ADD
+from shardraft.levels import LEVEL_CUTS
 from shardraft.requests import Consistency, ErrorReply, MapRequest, ReadRequest
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand
@@ -186,7 +187,9 @@ def test_hedged_reads_have_a_budget():
 
 
 def test_a_transaction_waits_for_the_feature_level_before_it_validates_absent_keys():
-    world = World(FakeCluster(shards=1, learners={11: 1}), endpoints=[learner_at(11)])
+    cluster = FakeCluster(shards=1, learners={11: 1})
+    cluster.feature_level = LEVEL_CUTS
+    world = World(cluster, endpoints=[learner_at(11)])
     world.settle()
     run = TransactionRun(world.core.transactions, world.deadline(), lambda: world.now_us, lambda: None)
     run.begin()
