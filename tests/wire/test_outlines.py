@@ -7,6 +7,8 @@ from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, Poll
 from shardraft.requests.data import AWAITED_MAX, LogPosition, PageOutline, PagePart
 from shardraft.wire.changes import decode_outline, encode_outline
 from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
+from tests.wire.samples import FORMATS
+from tests.wire.test_formats import GOLDEN
 
 TRANSACTION = (3, (2**62 << 8) + 7)
 PART = PagePart(TRANSACTION, ((b"", 4), (b"\x02\x00", 2**62)), b"", 9, 11, 12)
@@ -46,3 +48,8 @@ def test_a_cursor_that_awaits_too_much_is_refused():
 def test_a_truncated_outline_is_refused():
     with pytest.raises(ValueError, match="truncated"):
         decode_outline(encode_outline(OUTLINES[-1])[:-1])
+
+
+@pytest.mark.parametrize("name", ["request_changes", "reply_changes"])
+def test_polls_and_replies_from_before_outlines_are_decoded(name):
+    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_11_0.bin").read_bytes()) == FORMATS[name].sample
