@@ -89,6 +89,8 @@ def encode_blocks(blocks: list[Block]) -> bytes:
     writer = Writer()
     for block in blocks:
         writes = [write for write in block.writes if write.is_atomic]
+        if not writes:
+            continue  # A past forgets nothing beyond an empty block.
         writer.numbers([block.floor, block.atomic_floor, len(writes)])
         write_by_name(writer, block.needs)
         for write in writes:
