@@ -191,6 +191,7 @@ class ScanAtCut(OrderedScan):
         may_pin = self._memory.renew(asked.read, now_us)
         if asked.is_exact:
             self._memory.record_plain_writes(now_us)
+        shared_bytes = 0
         for position, part in self._parts.items():
             machine, wanted = part.replica.machine, self._wanted(part, self._keys)
             pin = machine.past.pins.get(asked.read)
@@ -201,8 +202,9 @@ class ScanAtCut(OrderedScan):
             elif pin is None or not asked.omits_rows:  # A renewal may have been overtaken by a page.
                 pin = Pin(asked.cut, asked.cut.at(machine.key_range.start), wanted, asked.is_exact)
                 if may_pin:
-                    pin.size_bytes = self._shared_bytes() // len(self._parts)
-                    machine.past.pins[asked.read] = pin
+                    shared_bytes = shared_bytes or self._shared_bytes()
+                    pin.size_bytes = shared_bytes // len(self._parts)
+                    machine.past.add_pin(asked.read, pin)
             self._pins[position] = pin
 
     def _shared_bytes(self) -> int:

@@ -75,7 +75,7 @@ class Past:
     def _begin_block(self) -> Block:
         block = Block(self._last_recorded, self.last_atomic, dict(self._table.needs))
         self._blocks.append(block)
-        self.size_bytes += block.size_bytes
+        self._grow(block.size_bytes)
         return block
 
     def _grow(self, size_bytes: int) -> None:
@@ -208,6 +208,11 @@ class Past:
                 if not wanted.isdisjoint(part.keys):
                     raise_needs(needs, part.lock_point)
         return oldest.encoded_needs + _encode(needs) if needs else oldest.encoded_needs
+
+    def add_pin(self, read: int, pin: Pin) -> None:
+        self.pins[read] = pin
+        if self._memory is not None:
+            self._memory.added_bytes += pin.size_bytes
 
     def fold(self, pin: Pin) -> bool:
         """Bring ``pin`` up to date, or find that it is lost. Returns False if that must continue in a later turn."""
