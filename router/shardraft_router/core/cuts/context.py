@@ -12,7 +12,7 @@ from shardraft_router.core.arguments import Given
 from shardraft_router.core.calls import Call, HostCall, ReadGroup, RequestFactory
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.freshness import Freshness
-from shardraft_router.core.routing.links import Links
+from shardraft_router.core.routing.links import Link, Links
 from shardraft_router.core.scans.cursors import PageReader
 from shardraft_router.core.tasks import CoreTasks, Steps
 
@@ -40,10 +40,17 @@ class CutContext:
         self._needs[shard] = encoded, shard_map.epoch, needs
         return needs
 
-    def voters_of(self, shard: Shard) -> list[str]:
-        """Return the endpoints of the shard's members, the connected ones first."""
-        links = [link for member in shard.membership.members if (link := self._links.of(member.host)) is not None]
-        return [link.endpoint for link in sorted(links, key=lambda link: not link.up)]
+    def substitutes_for(self, home: str, shard: Shard) -> list[str]:
+        """Return the endpoints that may continue a scan of ``shard`` instead of ``home``, the connected ones first.
+
+        Other learners take a learner's place before the voters do, which may be down or out of reach.
+        """
+        known, links = self._links.by_endpoint, list[Link]()
+        if home in known and known[home].tier:
+            learners = [link for link in known.values() if link.tier and not link.has_departed]
+            links = sorted(learners, key=_is_disconnected)[: self.exchange.limits.learners_max]
+        links += [voter for member in shard.membership.members if (voter := self._links.of(member.host)) is not None]
+        return [link.endpoint for link in sorted(links, key=_is_disconnected)]
 
     def pause(self, failures: int, deadline_us: int) -> Call:
         """Return a call that completes after a backoff, or at ``deadline_us``. ``tasks.now_us`` is then current."""
@@ -54,6 +61,10 @@ class CutContext:
     def _wake_after(self, timer: Call, duration_us: int) -> Steps:
         yield self.tasks.sleep(duration_us)
         self.tasks.wake(timer)
+
+
+def _is_disconnected(link: Link) -> bool:
+    return not link.up
 
 
 class CutReader(PageReader, Protocol):

@@ -1,6 +1,6 @@
 """The pages of a scan after its first round. Each goes to the host that answered the last, which has the pins.
 
-That host need not lead the shards any more. If it fails, the voters of each shard are tried in turn.
+That host need not lead the shards any more. If it fails, the other replicas of each shard are tried in turn.
 """
 
 from __future__ import annotations
@@ -145,8 +145,9 @@ class PinnedStreams:
             search = (stream.search or Search(stream.endpoint, error)).after(stream.endpoint, error)
             if isinstance(error, (WrongShard, NotLeader)):
                 cuts.exchange.map_is_stale = True
-            voters = [] if isinstance(error, WrongShard) else cuts.voters_of(shard_map.shard_of(part.start))
-            untried = [each for each in voters if each not in search.tried]
+            shard = shard_map.shard_of(part.start)
+            substitutes = [] if isinstance(error, WrongShard) else cuts.substitutes_for(search.home, shard)
+            untried = [each for each in substitutes if each not in search.tried]
             group = untried[0] if untried else search.home, not untried, isinstance(error, Compacted)
             if group not in successors:
                 successor = successors[group] = PinnedStream(group[0], [], stream.unread)
