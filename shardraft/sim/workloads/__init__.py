@@ -8,7 +8,8 @@ Like all of ``sim``, a workload never uses the real clock or unseeded randomness
 - ``transactions``: runs one ``transact`` call in a simulated client, for ``contention`` and ``cross_shard``.
 - ``bursts``: short bursts of transactions, beside which the next two read several keys (``--transactions``).
 - ``whole_reads``: linearizable reads without cuts.
-- ``cut_reads``: reads at cuts, under every policy. ``checked_cuts``: makes and checks one of them.
+- ``cut_reads``: reads at cuts, under every policy.
+- ``checked_cuts``: makes and checks one of them.
 - ``checked_reads``: makes and checks one read without a cut, for ``whole_reads`` and ``programs``.
 - ``locks``: locks, expiring keys and sessions (``--locks``).
 - ``standing_polls``: checks progress reports and streamed pages, and mixes in routers and hosts without them.

@@ -8,7 +8,10 @@ from typing import Final
 
 from shardraft.config import Limits
 from shardraft.errors import NotWhole, ShardraftError
+from shardraft.host.messages import TransactionMessage
+from shardraft.host.transactions.messages import decode_items
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT
+from shardraft.kv.transactions.steps import Apply
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.sim.client import SimClient
@@ -52,6 +55,8 @@ class CutReadWorkload(BurstWorkload):
         self._seen: dict[bytes, Revision] = {}
         """The highest revision of each key that ``_reader`` has returned."""
         self._has_outage = False
+        self._half_written_us = 0
+        """Until when this workload's ``Apply`` messages are delayed."""
         options, limits, default = world.options, world.config.limits, Limits()
         self._has_harmless_flags = all(flag in _HARMLESS_FLAGS for flag in feature_flags() if getattr(options, flag))
         has_faults = options.faults and options.only_faults != ()
@@ -72,12 +77,30 @@ class CutReadWorkload(BurstWorkload):
 
     def _begin_burst(self) -> None:
         super()._begin_burst()
+        if self._has_outage or self._random.random() < 0.3:
+            self._world.agenda.after(self._random.randrange(BURST_US // 2), self._leave_half_written)
         self._spawn(self._writer, self._write_plainly, self._world.agenda.now_us + BURST_US, 20_000)
         if not self._is_reading_slowly and not self._has_outage:
             self._is_reading_slowly = True
             self._slow_reader.core.prefer(self._random.choice(list(self._world.processes.values())).endpoint)
             self._slow_reader.core.tasks.spawn(self._read_slowly())
             self._world.agenda.after(0, self._slow_reader.pump)
+
+    def _leave_half_written(self) -> None:
+        """Otherwise a transaction would seldom stay half written for longer than a read's request takes."""
+        world = self._world
+        self._half_written_us = world.agenda.now_us + BURST_US
+        if self._delay_applies not in world.step_filters:
+            world.step_filters.append(self._delay_applies)
+
+    def _delay_applies(self, message: TransactionMessage, send: Callable[[], None]) -> bool:
+        delay_us = self._half_written_us - self._world.agenda.now_us
+        if delay_us <= 0 or _PREFIX not in message.payload:
+            return True
+        if not any(isinstance(item, Apply) for item in decode_items(message.payload)):
+            return True
+        self._world.agenda.after(delay_us, send)
+        return False
 
     def _replace_reader(self) -> None:
         self._reader.kill()
@@ -177,7 +200,8 @@ class CutReadWorkload(BurstWorkload):
         for process in world.voters():
             if process.is_up:
                 world.crash(process.node)
-        world.run(0.1)
+        # After a flush, a restart cannot rebuild the past from the log.
+        world.run(0.1 + world.config.limits.flush_age_ms_max / 1000)
         for learner in world.learners():
             self._require_stale_read(learner, installed)
             world.crash(learner.node)
