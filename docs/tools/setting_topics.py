@@ -26,6 +26,7 @@ LIMIT_TOPICS: Final = {
     "Connections": "*connections_* frame_* outbox_*",
     "Sessions": "session*",
     "Watches and expiry": "watch_* *history_* expiry_* unlogged_time_*",
+    "Whole reads": "past_* pins_*",
     "Logs": "log_* host_log_*",
     "State and disk space": "state_* disk_* delete_free_* write_buffer_* flush_*",
     "Snapshots": "snapshot*",
