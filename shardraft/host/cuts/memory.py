@@ -14,6 +14,11 @@ PINNED_READS_MAX: Final = 1024
 """Further reads get no pins, and so depend on the past alone. Each pin adds to the cost of atomic writes."""
 PLAIN_WRITES_US: Final = 10_000_000
 """How long plain writes are recorded for an exact read that has no pin yet."""
+DRAINED_SHARE: Final = 8
+"""Pins are drained while those of all reads take more than one in this many bytes of their budget.
+
+Smaller pins stay, so that keys which are rewritten again and again are not sent again and again.
+"""
 _CHECKS_PER_BUDGET: Final = 16
 
 
@@ -23,10 +28,12 @@ class CutMemory:
         self._time_slice = context.time_slice
         self._memory = context.past_memory
         self._past_bytes_max = context.config.limits.past_bytes_max
-        self.pins_bytes_max = context.config.limits.pins_bytes_max
-        self._check_bytes = min(self._past_bytes_max, self.pins_bytes_max) // _CHECKS_PER_BUDGET
+        self._pins_bytes_max = context.config.limits.pins_bytes_max
+        self._check_bytes = min(self._past_bytes_max, self._pins_bytes_max) // _CHECKS_PER_BUDGET
         self._until_us: dict[int, int] = {}
         """When the pins of each read expire, earliest first."""
+        self._pinned_bytes = 0
+        """The size of all pins at the last check of the budgets."""
         self._plain_until_us = 0
         self.deadline_us = NEVER_US
 
@@ -42,6 +49,10 @@ class CutMemory:
         if self._until_us.pop(read, None) is not None:
             for replica in self._replicas.values():
                 replica.machine.past.pins.pop(read, None)
+
+    def should_drain(self, size_bytes: int) -> bool:
+        """Returns whether a read whose pins have ``size_bytes`` should drain them."""
+        return DRAINED_SHARE * max(size_bytes, self._pinned_bytes) > self._pins_bytes_max
 
     def record_plain_writes(self, now_us: int) -> None:
         """Record plain writes for ``PLAIN_WRITES_US``, and beyond that while an exact read has a pin."""
@@ -79,7 +90,8 @@ class CutMemory:
         for past in pasts:
             for read, pin in past.pins.items():
                 sizes[read] = sizes.get(read, 0) + pin.size_bytes
-        excess_bytes = sum(sizes.values()) - self.pins_bytes_max
+        self._pinned_bytes = sum(sizes.values())
+        excess_bytes = self._pinned_bytes - self._pins_bytes_max
         for read in sorted(sizes, key=lambda read: -sizes[read]):
             if excess_bytes <= 0:
                 break

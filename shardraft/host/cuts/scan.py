@@ -30,11 +30,6 @@ from shardraft.requests.cuts import (
 )
 from shardraft.shards.keyspace import KeyRange
 
-DRAINED_SHARE: Final = 8
-"""A read's pins are drained while they take more than one in this many bytes of the host's budget for pins.
-
-Smaller pins stay, so that keys which are rewritten again and again are not sent again and again.
-"""
 _NO_ROWS: Final = KeyPage([], [], None, 0)
 
 
@@ -273,7 +268,7 @@ class ScanAtCut(OrderedScan):
         pins = [(part, self._pins[position]) for position, part in self._parts.items()]
         for part, pin in pins:
             pin.drop_through(self._asked.drained.get(part.request.start, 0))
-        if DRAINED_SHARE * sum([pin.size_bytes for _, pin in pins]) <= self._memory.pins_bytes_max:
+        if not self._memory.should_drain(sum([pin.size_bytes for _, pin in pins])):
             return self._send(_NO_ROWS, b"")
         numbers: ByName = {}
         records: list[Pinned] = []

@@ -57,3 +57,19 @@ def test_another_learner_continues_a_stale_scan_while_the_voters_are_down():
     replicas = {learner: script.cluster.host(learner).replicas.values() for learner in learners}
     script.cluster.crash(next(each for each in learners if any(one.machine.past.pins for one in replicas[each])))
     assert values_of(rows + script.rest(cursor, seconds=5)) == old(keys)
+
+
+def test_many_listings_drain_their_pins_before_these_overflow_together():
+    script = CutScript(limits=Limits(past_bytes_max=1000, pins_bytes_max=80_000))
+    keys = script.fill(90, bytes(1000))
+    listings = {script.open(is_exact=True): [] for _ in range(12)}
+    for cursor, rows in listings.items():
+        rows += script.next_rows(cursor)
+    for key in keys[-30::3]:
+        script.plain(put(key, b"new"))
+        script.cluster.run(seconds=0.25)
+        for cursor, rows in listings.items():
+            rows += script.next_rows(cursor, seconds=1)
+    for cursor, rows in listings.items():
+        rows += script.rest(cursor, seconds=1)
+        assert values_of([*rows, *cursor.early_rows.values()]) == dict.fromkeys(keys, bytes(1000))
