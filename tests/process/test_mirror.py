@@ -2,13 +2,13 @@
 
 import itertools
 import sqlite3
-import time
 from contextlib import closing, suppress
 
 import pytest
 
 from shardraft.testing import cluster
 from shardraft_router.blocking import Put, open_router
+from tests.eventually import eventually
 from tests.process.test_watching_examples import SECONDS_MAX, running
 
 pytestmark = pytest.mark.slow
@@ -23,10 +23,8 @@ def mirrored(path):
 
 
 def wait_until_mirrored(router, path):
-    expected, deadline = dict(router.scan(prefix="bank/")), time.monotonic() + SECONDS_MAX
-    while (found := mirrored(path)) != expected:
-        assert time.monotonic() < deadline, found
-        time.sleep(0.02)
+    expected = dict(router.scan(prefix="bank/"))
+    eventually(lambda: mirrored(path) == expected, within_seconds=SECONDS_MAX)
 
 
 def test_the_mirror_has_whole_batches_and_continues_after_it_was_killed(tmp_path):
