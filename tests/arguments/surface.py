@@ -92,7 +92,7 @@ class Caller:
         usual = {
             "key": key, "keys": [key, "k1"], "value": value, "items": {key: value, "k1": value}, "amount": 2,
             "prefix": key, "start": key, "end": "l", "after": key, "separator": "/", "limit": 2, "cursor": None,
-            "keep_ttl": False, "partial": True, "whole": True,
+            "keep_ttl": False, "partial": True,
             "token": None, "policy": Linearizable(), "default": None, "writes": [Put("k", b"1")], "codec": JSON,
             "if_unchanged": UNCONDITIONAL, "if_revision": 0, "other": self.router.bucket("bucket/"),
             "timeout_seconds": 30, "ttl_seconds": 600, "wait_seconds": 30, "outage_seconds_max": 30,
