@@ -62,8 +62,9 @@ def test_lookups_are_cold_for_a_period_after_enough_of_them_have_read_the_disk(m
     lookups, keys = ColdLookups(), 10 * KEYS_PER_DISK_READ_MAX
     were_cold = False
     for reads, are_cold in (9, False), (10, True), (0, False), (0, False):
-        assert lookups.count(keys - 1) is were_cold
+        assert lookups.are_cold() is were_cold
+        lookups.keys += keys
         machine.reads += reads
-        assert lookups.count(1) is were_cold
+        assert lookups.are_cold() is were_cold
         machine.seconds += PERIOD_SECONDS
         were_cold = are_cold
