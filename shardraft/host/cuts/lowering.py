@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 from shardraft.host.replica import Replica
 from shardraft.kv.cuts.blocks import Write
-from shardraft.kv.cuts.cut import NO_LIMIT, ByName, Cut, raise_needs
+from shardraft.kv.cuts.cut import ByName, Cut, raise_needs
 from shardraft.kv.cuts.pins import Selection
 from shardraft.kv.state_machine import ShardStateMachine
 from shardraft.kv.transactions.table import Hold
@@ -71,7 +71,7 @@ def lower(cut: Cut, shards: list[ReadShard], starts_stream: bool = False) -> Cut
 
 
 def own_cut(replicas: Iterable[Replica]) -> dict[ShardId, Index]:
-    """Return the index down to which a stale read of all keys of this host would undo each shard that has parts."""
+    """For each shard that has parts, return the index above which a stale read of all keys needs its past."""
     everything = Selection(KeyRange(), KeyRange(), 0)
     shards = [(replica.machine, everything) for replica in replicas if replica.serving and replica.has_caught_up]
     machines = [machine for machine, _ in shards if machine.transactions.needs]
@@ -80,4 +80,4 @@ def own_cut(replicas: Iterable[Replica]) -> dict[ShardId, Index]:
     cut = applied_cut(shards)
     # Without a whole cut of all keys, a read of some keys may still need any record.
     is_whole = lower(cut, shards) is not None
-    return {each.shard: cut.indexes.get(each.key_range.start, NO_LIMIT) if is_whole else 0 for each in machines}
+    return {each.shard: each.past.saved_floor(cut, each.key_range.start) if is_whole else 0 for each in machines}

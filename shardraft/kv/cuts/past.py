@@ -288,6 +288,18 @@ class Past:
                     return False
         return True
 
+    def saved_floor(self, cut: Cut, name: bytes) -> Index:
+        """Return the index above which a flush must save the writes, so that a restarted replica can accept ``cut``.
+
+        That is below the cut if the needs alone do not show that the parts up to the cut are all in.
+        """
+        if cut.covers(self._table.needs, name):
+            return cut.indexes[name]
+        for block in reversed(self._blocks):
+            if self._is_included(block, cut, name):
+                return min(block.floor, cut.indexes[name])
+        return 0
+
     def _before_unfinished_parts(self) -> Index:
         """Return the index before the first part whose transaction may still be held in a shard on another host."""
         index = NO_LIMIT
