@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Generator
 from typing import Final
 
+from shardraft.errors import Compacted
 from shardraft.kv.cuts.cut import ByName
 from shardraft.requests import OrderedScanReply, ScanPart
 from shardraft.requests.cuts import FIXED, PIN_RENEWAL_US, decode_drained
@@ -35,13 +37,23 @@ class PinRenewals:
         self._timer: Call | None = None
         self._is_closed = False
 
-    def renew(self, stream: PinnedStream, drains: bool) -> tuple[HostCall, list[ScanPart]]:
+    def renew(self, stream: PinnedStream, drains: bool, deadline_us: int = NEVER_US) -> tuple[HostCall, list[ScanPart]]:
         asked, parts = self._cut.request(FIXED), self._streams.parts_of(stream)
         asked.omits_rows, asked.drains = True, drains
         if drains:
             starts = sorted(self._numbers)
             asked.drained = {part.start: self._number_at(part.start, starts) for part in parts}
-        return self._streams.send(stream, parts, asked, 1, NEVER_US), parts
+        return self._streams.send(stream, parts, asked, 1, deadline_us), parts
+
+    def confirm(self, deadline_us: int) -> Generator[Call, None, bool]:
+        """Renew all pins, and return False if a host has forgotten the cut. Other failures show in the next pages."""
+        for call in [self.renew(stream, False, deadline_us)[0] for stream in self._streams.streams]:
+            if not call.done:
+                yield call
+            reply = call.reply
+            if isinstance(reply, OrderedScanReply) and any(isinstance(part.error, Compacted) for part in reply.parts):
+                return False
+        return True
 
     def _number_at(self, key: bytes, starts: list[bytes]) -> int:
         return self._numbers[starts[bisect_right(starts, key) - 1]]

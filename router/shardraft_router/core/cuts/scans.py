@@ -96,26 +96,28 @@ class CutScan(MergingCursor):
         return awaited
 
     def _run(self) -> _Steps:
-        failures, give_up_us, cause = 0, NEVER_US, ""
+        failures, give_up_us, refusal = 0, NEVER_US, ""
         if self._is_short() and (yield from self._read_one_page()):
             return
         while True:
             try:
                 cause = "" if self._cut.is_fixed else (yield from self._agree(min(give_up_us, self._deadline_us)))
             except DeadlineExceeded as error:
-                if cause in ("", _HOST_FAILED):
+                if not refusal:
                     raise
-                raise NotWhole(cause) from error
+                raise NotWhole(refusal) from error
             cause = cause or (yield from self._read_pages())
             if not cause:
                 return
             if self._cut.is_used:
                 raise NotWhole(cause)
             self._start_again()
-            yield None
+            if cause != _HOST_FAILED:
+                refusal = cause
+                yield None  # The search for a lost pin may have used up the deadline.
             failures, give_up_us = failures + 1, min(give_up_us, self._deadline_us)
             if not (yield from self._pause(failures, give_up_us)):
-                raise NotWhole(cause)
+                raise NotWhole(refusal) if refusal else deadline_exceeded("no", None, None)
 
     def _pause(self, failures: int, until_us: int) -> Generator[Call, None, bool]:
         """Returns whether time remains."""
@@ -247,14 +249,15 @@ class CutScan(MergingCursor):
             streams.streams = [PinnedStream(endpoint, spans, self._wanted) for endpoint, spans in self._cut.homes]
         while not self._merge_pages() and streams.streams:
             awaited = self._request_pages()
-            if not self._page_bytes and self._requests.named is None and not self._is_small():
-                self._begin_streaming()
+            if not self._is_streaming and self._may_stream() and not (yield from self._begin_streaming()):
+                return PIN_LOST
             if self._is_streaming:
                 self._hand_over()
             call, search = awaited.call, awaited.search
+            if search is None or self._ready:
+                yield None  # The consumer may take long over the rows, so a search needs a new deadline too.
             if search is None:
                 failures = 0
-                yield None
             elif not self._cut.is_used and self._is_small():
                 return PIN_LOST if search.forgotten else _HOST_FAILED
             elif call is None:
@@ -300,10 +303,18 @@ class CutScan(MergingCursor):
         search.tried, stream.must_pause = [], False
         return True
 
-    def _begin_streaming(self) -> None:
-        if not self._is_streaming and self._renewals is not None:
-            self._is_streaming = True
-            self._renewals.start()
+    def _may_stream(self) -> bool:
+        return not self._page_bytes and self._requests.named is None and not self._is_small()
+
+    def _begin_streaming(self) -> Generator[Call, None, bool]:
+        """Returns False if a pin is lost, as it is if a flush has preceded it. Until now the scan can start again."""
+        renewals = self._renewals
+        assert renewals is not None, "the first pages at the fixed cut create the pins"
+        if not self._cut.is_used and not (yield from renewals.confirm(self._deadline_us)):
+            return False
+        self._is_streaming = True
+        renewals.start()
+        return True
 
     def _hand_over(self) -> None:
         self._ready, self._held_back, self._cut.is_used = self._held_back, [], True
@@ -353,8 +364,9 @@ class CutCount(CutScan):
     def _is_small(self) -> bool:
         return self.total <= self._core.limits.whole_rows_max
 
-    def _begin_streaming(self) -> None:
+    def _may_stream(self) -> bool:
         """A count can start again until its end, and its own pages renew its pins."""
+        return False
 
     def _start_again(self) -> None:
         self.total = 0
