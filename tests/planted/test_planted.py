@@ -271,6 +271,8 @@ KNOWN = {
         "limited-wait-never-ends",
         "vote-truncated-at-its-share",
         "too-large-scan-not-validated",
+        "unconfirmed-read-not-validated",
+        "second-read-ignores-deletions",
         "backup-trusts-its-pause",
         "backup-ignores-open-transactions",
     ),
