@@ -346,7 +346,9 @@ class Replica:
         values, now = (cached or local.store).values, now_us()
         if cached is not None or all(local.shard_for(key, freshness, now) for key in wanted):
             return {key: values[key] for key in wanted if key in values}
-        return await self._router.get_many(wanted, policy or self._policy, timeout_seconds=timeout_seconds)
+        return await self._router.get_many(
+            wanted, policy or self._policy, whole=self._is_whole, timeout_seconds=timeout_seconds
+        )
 
     async def get_all(
         self, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
@@ -355,7 +357,11 @@ class Replica:
         if (state := await self._state_for(policy, timeout_seconds)) is not None:
             return dict(state.values)
         async with self._router.scan(
-            prefix=self._prefix, ordered=False, policy=policy or self._policy, timeout_seconds=timeout_seconds
+            prefix=self._prefix,
+            ordered=False,
+            policy=policy or self._policy,
+            whole=self._is_whole,
+            timeout_seconds=timeout_seconds,
         ) as scan:
             return {key: value async for key, value in scan}
 
@@ -384,7 +390,7 @@ class Replica:
             return [(key, state.values[key]) for key in keys]
         async with self._router.scan(
             prefix=prefix, start=start, end=end, limit=limit, reverse=reverse, policy=policy or self._policy,
-            timeout_seconds=timeout_seconds,
+            whole=self._is_whole, timeout_seconds=timeout_seconds,
         ) as scan:  # fmt: skip
             return [pair async for pair in scan]
 
