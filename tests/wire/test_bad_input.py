@@ -143,9 +143,7 @@ def test_a_field_from_a_newer_version_is_ignored(tmp_path: Path) -> None:
 
 
 def test_a_field_that_an_older_version_does_not_send_has_its_default(tmp_path: Path) -> None:
-    older = schema_of_another_version(
-        tmp_path, "client", "  index @4 :UInt64;\n  # A replica that", "  # A replica that"
-    )
+    older = schema_of_another_version(tmp_path, "client", "  partIndexes @5 :Data;\n", "")
     reply = older.Reply.new_message(requestId=3)
     reply.init("write").outcomes = b"\x01"
     assert decode_reply(reply.to_bytes()) == WriteReply(3, BatchResult(0, b"\x01"))
