@@ -49,7 +49,7 @@ def lower(cut: Cut, shards: list[ReadShard], starts_stream: bool = False) -> Cut
         changes, found = cut.changes, []
         for machine, wanted in with_parts:
             name = machine.key_range.start
-            lowered = machine.past.lower(cut, name, wanted)
+            lowered = machine.past.lower_cut(cut, name, wanted)
             if lowered is None:
                 return None
             found.append((name, lowered[0], lowered[1]))

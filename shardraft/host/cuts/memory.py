@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from shardraft.host.context import HostContext
+from shardraft.host.cuts.lowering import own_cut
 from shardraft.host.disk.memory import even_share
 from shardraft.kv.cuts.past import Past
 from shardraft.requests.cuts import PIN_US
@@ -24,6 +26,7 @@ _CHECKS_PER_BUDGET: Final = 16
 
 class CutMemory:
     def __init__(self, context: HostContext) -> None:
+        context.flusher.own_cut = partial(own_cut, context.replicas.values())
         self._replicas = context.replicas
         self._time_slice = context.time_slice
         self._memory = context.past_memory

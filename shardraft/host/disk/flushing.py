@@ -95,7 +95,7 @@ class Flusher:
         """The flush that the store is writing. At most one of ``_waiting`` and ``_submitted`` is set."""
         self._wanted = False
         self.own_cut: Callable[[], dict[ShardId, Index]] = dict
-        """Returns the indexes above which a flush must keep what writes have replaced. Set by ``Host``."""
+        """Returns the indexes above which a flush must keep what writes have replaced. Set by ``CutMemory``."""
         self.dead_rows = DeadRows()
         """The buffered deletions that reads have skipped since the last flush ended."""
         self._early_begun_us: int | None = None

@@ -40,7 +40,8 @@ class HoldSpans:
         if count:
             del self._indexes[:count]
             del self._holds[:count]
-            del self._late[: bisect_left(self._late, (index + 1, 0))]
+            late = bisect_left(self._late, (index + 1, 0))
+            del self._late[:late]
 
     def saved_bytes(self, first: Index) -> int:
         return _SPAN.size * (len(self._indexes) - bisect_left(self._indexes, first))

@@ -136,12 +136,12 @@ class Past:
         if write.is_atomic:
             self.last_atomic = write.index
 
-    def _first_block_above(self, index: Index) -> int:
-        """Return the position of the first block that may have a write above ``index``."""
+    def _blocks_above(self, index: Index) -> list[Block]:
+        """Return the blocks that may have a write above ``index``."""
         first = len(self._blocks) - 1
         while first and self._blocks[first].floor > index:
             first -= 1
-        return first
+        return self._blocks[first:]
 
     def _look_up(self, block: Block, write: Write, position: int) -> Record | None:
         record = write.records[position] = self._below(write.keys[position])
@@ -172,7 +172,7 @@ class Past:
         """Returns whether all atomic writes before ``block`` are certainly in ``cut``."""
         return block.atomic_floor <= cut.indexes[name] and cut.covers(block.needs, name)
 
-    def lower(self, cut: Cut, name: bytes, wanted: Selection) -> tuple[ByName, list[Write]] | None:
+    def lower_cut(self, cut: Cut, name: bytes, wanted: Selection) -> tuple[ByName, list[Write]] | None:
         """Lower this shard's index in ``cut`` to just before the first part on a wanted key that is not in.
 
         Returns the needs of older parts, which are all in, and the later parts on wanted keys. Returns None if this
@@ -220,7 +220,7 @@ class Past:
             return True
         pin.is_lost = not self.reaches(pin.folded, pin.is_exact)
         size_bytes, is_done = pin.size_bytes, True
-        for block in self._blocks[self._first_block_above(pin.folded) :]:
+        for block in self._blocks_above(pin.folded):
             if not pin.is_lost and not self._fold_block(pin, block):
                 is_done = False
                 break
@@ -282,7 +282,7 @@ class Past:
         if not self._fold_pins():
             return False
         self._kept_above = index = min(index, self._before_unfinished_parts())
-        for block in self._blocks[self._first_block_above(max(index, self._flushed)) :]:
+        for block in self._blocks_above(max(index, self._flushed)):
             for write in block.writes:
                 if write.index > index and not self._look_up_all(block, write, len(write.keys)):
                     return False

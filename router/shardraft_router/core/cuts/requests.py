@@ -31,7 +31,8 @@ class NamedKeys:
         if spans not in self._by_parts:
             own: list[bytes] = []
             for low, high in spans:
-                own += self.keys[bisect_left(self.keys, low) : bisect_left(self.keys, high) if high else None]
+                first, end = bisect_left(self.keys, low), bisect_left(self.keys, high) if high else len(self.keys)
+                own += self.keys[first:end]
             self._by_parts[spans] = sorted(own, key=self._user_key)
         keys = self._by_parts[spans]
         first = bisect_left(keys, start, key=self._user_key)
