@@ -4,7 +4,7 @@ import pytest
 
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import prefix_range
-from shardraft.sim.workloads.transactions import scan_into
+from shardraft.sim.workloads.transactions import SimTransaction, scan_into
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.prefix_deletion import PrefixDeletion
 from tests.sim.cluster import Cluster
@@ -124,3 +124,23 @@ def test_a_short_prefix_is_listed_for_its_deletion_with_one_request():
 
 def read_requests(cluster):
     return sum(cluster.host(host).outbox.counters.read_requests for host in (1, 2, 3))
+
+
+@pytest.mark.parametrize(("guards_other_reads", "losses", "waits"), [(False, 1, False), (True, 2, True)])
+def test_a_single_read_that_fails_its_validation_is_repeated_without_waiting(guards_other_reads, losses, waits):
+    cluster = settled()
+    client, key = cluster.client(), key_in(cluster, 1)
+    is_reserved = []
+
+    def function(run):
+        is_reserved.append(run._reservation.is_granted)
+        yield from run.read(run.workspace, [key])
+        if run.attempts <= losses:
+            yield cluster.put(key, b"")
+
+    transaction = SimTransaction(client, 10_000_000)
+    transaction.guards_other_reads = guards_other_reads
+    client.core.tasks.spawn(transaction.perform(function))
+    client.pump()
+    assert finish(cluster, [transaction])
+    assert is_reserved == [False] * losses + [waits], "a reservation would delay the key's writers"
