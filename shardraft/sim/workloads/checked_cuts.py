@@ -96,7 +96,7 @@ class CheckedCutRead:
         yield from self._drive(scan)
         by_key: dict[bytes, Row | None] = {row[0]: row for row in self.rows}
         by_key.update(early_rows)
-        self.rows = sorted([row for row in by_key.values() if row is not None])
+        self.rows = sorted([each for each in by_key.values() if each is not None])
         each_key.check_rows(self.rows, None, False, False)
         check = self._check(scan.as_of_us)
         check.check_range(wanted, self._revisions(), True)

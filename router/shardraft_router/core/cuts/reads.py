@@ -82,5 +82,5 @@ class CutRead:
             rows.update({row[0]: row for row in scan.take_rows()})
         group.as_of_us = scan.as_of_us
         for offset, key in enumerate(keys):
-            row = rows.get(key)
-            group.replace(offset, None if row is None else row[1], 0 if row is None else row[2])
+            found = rows.get(key)
+            group.replace(offset, None if found is None else found[1], 0 if found is None else found[2])
