@@ -8,14 +8,15 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.host.transactions.messages import decode_items
-from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.kv.commands import ANY_REVISION, DELETE, PUT
 from shardraft.kv.transactions.steps import Apply
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import KeyRange, prefix_range, slot_range
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.sealing import WATCH_TOKEN, unsealed
+from shardraft_router.core.watches import cohorts
 from shardraft_router.core.watches.local_replica import ReplicaOptions
-from shardraft_router.core.watches.positions import decode_progress
+from shardraft_router.core.watches.positions import decode_progress, progress_after
 from tests.sim.cluster import Cluster
 from tests.sim.watches.test_watches import watch
 
@@ -37,9 +38,9 @@ class Scene:
         keys = (b"%s%d" % (prefix, number) for number in self._numbers)
         return next(key for key in keys if self.cluster.world.shard_map.locate(key)[0].shard == shard)
 
-    def begin(self, *keys):
+    def begin(self, *keys, kind=PUT):
         client = self.cluster.client()
-        writes = [(PUT, key, b"", ANY_REVISION) for key in keys]
+        writes = [(kind, key, b"", ANY_REVISION) for key in keys]
         call = client.track(client.core.write_atomic(writes, client.clock.now_us() + 50_000_000))
         client.pump()
         return call
@@ -51,16 +52,21 @@ class Scene:
 
     def write_half(self, written, withheld):
         """Begin a transaction, and run until only its coordinator, which has the key ``written``, has its part."""
-        self._stalled.add(self.cluster.world.shard_map.routing_key(withheld))
+        self.stall(withheld)
         call = self.begin(written, withheld)
         self.cluster.run(seconds=0.2)
         assert (self.cluster.get_everywhere(written), self.cluster.get_everywhere(withheld)) == (b"", None)
         return call
 
-    def finish(self, call):
-        self._stalled.clear()
-        while self._withheld:
-            self._withheld.pop()()
+    def stall(self, key):
+        self._stalled.add(self.cluster.world.shard_map.routing_key(key))
+
+    def finish(self, call, still_stalled=()):
+        self._stalled.intersection_update(map(self.cluster.world.shard_map.routing_key, still_stalled))
+        withheld, self._withheld = self._withheld, []
+        for message, send in reversed(withheld):
+            if self._passes(message, send):
+                send()
         self.cluster.wait(call)
         assert call.error is None
         self.cluster.run(seconds=0.2)
@@ -69,7 +75,7 @@ class Scene:
         steps = [item for item in decode_items(message.payload) if isinstance(item, Apply)]
         is_stalled = any(self._stalled.intersection(step.batch.keys) for step in steps)
         if is_stalled:
-            self._withheld.append(send)
+            self._withheld.append((message, send))
         return not is_stalled
 
     def watch(self, **options):
@@ -277,6 +283,43 @@ def test_follow_starts_before_a_transaction_that_is_half_written():
     assert keys_of(groups) == [{listed}]
     scene.finish(call)
     assert keys_of(groups) == [{listed}, {first, second}]
+
+
+def test_a_later_listing_reports_a_deletion_by_a_part_above_its_cut_at_that_revision():
+    """Under steady transactions nearly every cut has such parts, so ``follow`` must not wait for one without them."""
+    scene = Scene(shards=3)
+    cluster, watches = scene.cluster, scene.cluster.client().core.watches
+    deleted, first, second = [scene.key(1), scene.key(2)], scene.key(2), scene.key(3)
+    scene.write(*deleted)
+    (watcher, groups), (_, torn) = scene.watch(follows=True), scene.watch(is_whole=False)
+    watches.poller.leave(watcher)
+    scene.stall(deleted[1])
+    deletion = scene.begin(*deleted, kind=DELETE)
+    cluster.run(seconds=0.2)
+    call = scene.write_half(first, second)
+    scene.finish(deletion, still_stalled=[second])
+    # A stale listing does not wait for the half-written transaction, so its cut stays below the deletion in shard 2.
+    watches._tasks.spawn(watches._list_again(watcher, Consistency.STALE))
+    cluster.client().pump()
+    cluster.run(seconds=3)
+    assert keys_of(groups) == [set(deleted), set(deleted)]
+    revisions = {change.key: change.revision for group in torn for change in group}
+    assert (groups[1][0].value, groups[1][1].value) == (None, None)
+    assert next(change.revision for change in groups[1] if change.key == deleted[1]) == revisions[deleted[1]]
+    scene.finish(call)
+    assert keys_of(groups)[2:] == [{first, second}]
+
+
+def test_the_tokens_of_a_large_group_do_not_each_compute_a_position(monkeypatch):
+    """That takes a step for each shard, and a gateway needs the token of every change."""
+    scene = Scene()
+    _, groups = scene.watch()
+    scene.write(*[scene.key(shard) for shard in (1, 2) for _ in range(50)])
+    scene.cluster.run(seconds=1)
+    calls = []
+    monkeypatch.setattr(cohorts, "progress_after", lambda *given: calls.append(given) or progress_after(*given))
+    assert len({change.token for change in groups[0]}) == 100
+    assert len(calls) <= 4
 
 
 def test_closing_a_watch_ends_the_fetch_of_its_first_group():

@@ -25,6 +25,7 @@ Run: TypeAlias = tuple[KeyRange, Revision, Revision]
 
 _RUN_COUNTS: Final = struct.Struct("<II")
 _RUN: Final = struct.Struct("<QQHH")
+_RUN_FIRST: Final = struct.Struct("<Q")
 _PLACEHOLDER: Final = UNWATCHED - 1
 _SCOPE: Final = struct.Struct("<8sI")
 _STEP: Final = struct.Struct("<QH")
@@ -136,10 +137,15 @@ def encode_progress(cluster_id: bytes, keys: KeyRange, progress: Progress) -> st
     """Encode the resume token of a watch of ``keys``. Without runs, it is the same as that of ``encode_token``."""
     if not (progress.parts or progress.rest):
         return encode_token(cluster_id, keys, progress.position)
-    pieces = [_RUN_COUNTS.pack(len(progress.parts), len(progress.rest))]
-    for run, first, last in progress.parts + progress.rest:
+    runs = _encode_runs(progress.parts, progress.rest)
+    return seal(WATCH_TOKEN_WITH_RUNS, runs + b"".join(_token_pieces(cluster_id, keys, progress.position)))
+
+
+def _encode_runs(parts: tuple[Run, ...], rest: tuple[Run, ...]) -> bytes:
+    pieces = [_RUN_COUNTS.pack(len(parts), len(rest))]
+    for run, first, last in parts + rest:
         pieces += (_RUN.pack(first, last, len(run.start), len(run.end)), run.start, run.end)
-    return seal(WATCH_TOKEN_WITH_RUNS, b"".join(pieces + _token_pieces(cluster_id, keys, progress.position)))
+    return b"".join(pieces)
 
 
 def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | None) -> str:
@@ -164,7 +170,31 @@ class ShardTokens:
         """The lowest revision that ``at`` accepts. Below it, the shard's watched keys are at different revisions."""
 
     def at(self, revision: Revision) -> str:
-        return seal(WATCH_TOKEN, self._head + _STEP.pack(revision, self._start_bytes) + self._tail)
+        return seal(WATCH_TOKEN, self.body_at(revision))
+
+    def body_at(self, revision: Revision) -> bytes:
+        return self._head + _STEP.pack(revision, self._start_bytes) + self._tail
+
+
+class RunTokens:
+    """Encodes the tokens from inside ``run``, which adjoins the position of ``progress``, as ``ShardTokens`` does.
+
+    If ``progress`` has a rest, that begins with ``run``.
+    """
+
+    def __init__(self, cluster_id: bytes, keys: KeyRange, progress: Progress, run: Run) -> None:
+        self._position = ShardTokens(cluster_id, keys, progress.position, run[0])
+        self._has_runs, self._has_rest = bool(progress.parts or progress.rest), bool(progress.rest)
+        runs, rest_start = _encode_runs(progress.parts, progress.rest), len(_encode_runs(progress.parts, ()))
+        self._head, self._tail = runs[:rest_start], runs[rest_start + _RUN_FIRST.size :]
+        self.revision_min = self._position.revision_min
+
+    def at(self, revision: Revision) -> str:
+        """Return the token after ``revision``, which must be below the run's last revision."""
+        if not self._has_runs:
+            return self._position.at(revision)
+        rest = _RUN_FIRST.pack(revision + 1) + self._tail if self._has_rest else b""
+        return seal(WATCH_TOKEN_WITH_RUNS, self._head + rest + self._position.body_at(revision))
 
 
 def _token_pieces(cluster_id: bytes, keys: KeyRange, position: WatchPosition | None) -> list[bytes]:
