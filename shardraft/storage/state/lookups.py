@@ -303,9 +303,11 @@ def replaced_rows(cursor: Any, verifier: RowVerifier, rows: Sequence[Row]) -> li
 
 def read_back(tree: TreeCursor, rows: Sequence[Row]) -> None:
     """Verify that ``rows`` were just written or deleted between intact rows, so that nothing has misdirected that."""
+    absent_above = absent_below = b""
     for db_key, record in rows:
         if not record:
-            tree.check_absent(db_key)
+            if not absent_above < db_key < absent_below:  # The rows on both sides may be large.
+                absent_above, absent_below = tree.check_absent(db_key)
         elif tree.set_range(db_key) and tree.key() == db_key and tree.value() == record:
             tree.next()
         else:
