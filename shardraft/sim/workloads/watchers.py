@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _COUNTER: Final = b"watched-count"
 _BATCH: Final = tuple([b"watched-{batch}%d" % number for number in range(7)])
 """Keys that are only written together, with equal values."""
-_SPREAD: Final = tuple([b"%s-spread%d" % (prefix, n) for prefix in (b"watched", b"hot") for n in range(5)])
+_SPREAD: Final = tuple([b"%s-%d-spread" % (prefix, n) for prefix in (b"watched", b"hot") for n in range(5)])
 """Keys that transactions across shards write, delete or only check. Most watchers see only some of them."""
 _WATCHED: Final = (
     KeyRange(),

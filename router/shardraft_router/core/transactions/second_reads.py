@@ -95,7 +95,7 @@ class SecondRead:
                 yield call
             else:
                 found += [(row[0], row[2]) for row in cursor.take_rows()]
-        if found != sorted([(row[0], row[2]) for row in scan.rows]):
+        if found != sorted([(each[0], each[2]) for each in scan.rows]):
             self.changed_key = scan.wanted.start
 
 
