@@ -92,7 +92,7 @@ BUGS = {
         "One voter answers a list of keys with TTLs, also for the shards that it only follows.",
         ["asyncio", "trio", "threads", "script"],
         [
-            (f"{_ROUTER}/core/scans/first_pages.py", "if reply.ttls_ms:", "if False:"),
+            (f"{_ROUTER}/core/scans/first_pages.py", "if reply.ttls_ms or (", "if ("),
             (f"{_ROUTER}/core/scans/first_pages.py", "any(each.reply.ttls_ms for each in page.replies)", "False"),
         ],
         {"lists_report_current_ttls"},
