@@ -85,3 +85,10 @@ def test_only_a_large_spool_needs_its_directory(tmp_path):
         spool.add([(b"a", b"", 1, 0)], [KeyEffect(b"a", DELETED, b"", 2, 0)])
         with pytest.raises(StorageError, match=f"cannot write a temporary file .* in {tmp_path}/absent"):
             spool.add([(b"b", bytes(BUFFER_BYTES_MAX), 1, 0)], [])
+
+
+def test_the_default_folder_is_var_tmp_unless_tmpdir_names_another(monkeypatch, tmp_path):
+    monkeypatch.delenv("TMPDIR", raising=False)
+    assert spools.default_folder() == ("/var/tmp" if os.access("/var/tmp", os.W_OK) else None)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    assert spools.default_folder() is None
