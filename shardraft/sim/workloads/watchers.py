@@ -183,10 +183,11 @@ class Consumer:
     def _lacks(self, key: bytes, revision: Revision) -> bool:
         """Returns whether this consumer has missed the change of ``key`` at ``revision``.
 
-        A consumer that follows keys needs only the effect of the change, not the change itself.
+        A consumer that follows keys needs only the effect of the change, not the change itself. It may also have a
+        later value, from a part that was delivered above its position.
         """
         if self._follows and self._committed.values.get((key, revision)) is None:
-            return key in self._seen and self._seen[key][1] is not None
+            return key in self._seen and self._seen[key][1] is not None and self._seen[key][0] < revision
         return revision > self._known(key)
 
     def _check_position(self) -> None:
