@@ -178,6 +178,11 @@ class Past:
         Returns the needs of older parts, which are all in, and the later parts on wanted keys. Returns None if this
         replica has forgotten a part that may not be in.
         """
+        # The newest needs spare examining parts, but could cost a round if another host has to meet them.
+        needs = self._table.needs
+        are_usable = not self._table.lock_points or all(other in cut.indexes for other in needs)
+        if are_usable and self.last_atomic <= cut.indexes[name] and cut.covers(needs, name):
+            return needs, []
         blocks, first = self._blocks, self._first_recent_block()
         if not self._is_included(blocks[first], cut, name):
             low, high = -1, first
