@@ -1,4 +1,4 @@
-"""The stored forms of feature level 8, in the samples session-limits-8.json and transactions-8.json."""
+"""The stored forms of feature level 8, in the samples session-limits-8.json, transactions-8.json and past-8.json."""
 
 import json
 from pathlib import Path
@@ -6,7 +6,10 @@ from pathlib import Path
 import attrs
 
 from shardraft.host.transactions.messages import Receipt, Vote, decode_items, encode_item
-from shardraft.kv.commands import BatchResult
+from shardraft.kv.buffer import MISSING
+from shardraft.kv.commands import BatchResult, Stored
+from shardraft.kv.cuts.blocks import SAVED_HEAD, decode_blocks, encode_blocks
+from shardraft.kv.records import encode_record
 from shardraft.kv.session_limits import SessionLimits, decode_session_limits, encode_session_limits
 from shardraft.kv.transactions.apply import apply_steps
 from shardraft.kv.transactions.steps import Status, decode_steps, encode_step
@@ -55,3 +58,15 @@ def test_votes_with_lock_points_and_receipts_with_part_indexes_keep_their_encodi
     items = [Vote(FIRST, Status.OK, lock_point=((b"n", 5),)), Receipt(FIRST, BatchResult(4, b"\1", (), (), (2, 9)))]
     assert b"".join(map(encode_item, items)) == transactions_sample("messages")
     assert decode_items(transactions_sample("messages")) == items
+
+
+def test_a_saved_past_keeps_its_writes_and_their_former_records():
+    saved = bytes.fromhex(json.loads(Path(__file__).with_name("past-8.json").read_text())["past"])
+    (block,) = decode_blocks(saved)
+    (write,) = block.parts
+    assert (SAVED_HEAD.unpack_from(saved), block.floor, block.atomic_floor) == ((13, 12), 9, 8)
+    assert (block.needs, write.lock_point) == ({b"": 6, b"m": 15}, ((b"", 10), (b"m", 20)))
+    assert (write.index, write.revisions, write.entry_revision, write.transaction) == (12, (5, 7), 4, (1, 2560))
+    assert write.keys == [b"a", b"b", b"c"]
+    assert write.records == [encode_record(b"a", Stored(3, b"old")), None, MISSING]
+    assert saved[SAVED_HEAD.size :] == encode_blocks([block])

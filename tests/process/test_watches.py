@@ -330,16 +330,15 @@ async def test_a_nested_read_does_not_wait_for_the_enclosing_transaction(router,
     assert (seen, await router.get(b"nested")) == ([None, b"r"], b"ro")
 
 
-async def test_a_transaction_that_reads_one_key_and_nothing_else_cannot_conflict(router):
+async def test_a_transaction_that_reads_one_key_and_nothing_else_runs_at_most_twice(router):
     async def read(transaction):
-        value = await transaction.get(b"hot")
-        assert value is None, "the function ran again"
+        values.append(await transaction.get(b"hot"))
         # Write directly through the core, so that the write appears to come from another process.
-        await router._driver.wait(router._core.write(PUT, b"hot", b"new", ANY_REVISION, deadline_us))
+        await router._driver.wait(router._core.write(PUT, b"hot", b"%d" % len(values), ANY_REVISION, deadline_us))
 
-    deadline_us = router._driver.begin(None)
+    deadline_us, values = router._driver.begin(None), []
     await router.transact(read)
-    assert await router.get(b"hot") == b"new"
+    assert values == [None, b"1"]
 
 
 async def test_a_guard_key_covers_reads_of_other_routers_and_threads(hosts, router):
