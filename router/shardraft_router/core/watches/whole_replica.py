@@ -165,10 +165,12 @@ class WholeReplica(LocalReplica):
             self.store.stage(shard, change.key, change.value, change.revision)
             changed[shard.shard] = shard
         for cursor in cursors:
-            shard = changed[cursor.shard] = self.shards[cursor.shard]
+            shard = self.shards[cursor.shard]
             shard.staged_as_of_us = max(shard.staged_as_of_us, cursor.as_of_us)
             if cursor.index:
-                shard.staged_index, shard.is_staged_inherited = max(shard.staged_index, cursor.index), False
+                shard.staged_index = max(shard.staged_index, cursor.index)
+                shard.is_staged_inherited = False
+            changed[cursor.shard] = shard
         if self._is_staging:
             self._publish_listing()
         else:
