@@ -15,7 +15,6 @@ import pytest
 
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import OrderedScanRequest
-from shardraft.requests.cuts import ONE_PAGE
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import (
     Compacted,
@@ -278,8 +277,8 @@ async def test_the_first_keys_of_a_large_prefix_take_one_request_per_host(router
     assert [key async for key, _ in router.scan(prefix=b"large/", limit=10)] == keys[:10]
     requests = [request for _, request in sent if isinstance(request, OrderedScanRequest)]
     assert len({part.shard for request in requests for part in request.parts}) == 4
-    # Each host is asked for about its share. If one has more of the first keys, all are asked for a full page.
-    assert len([request for request in requests if request.cut[0] == ONE_PAGE]) <= 3
+    # Each host is asked for about its share, so one that has more of the first keys is asked once more.
+    assert len([request for request in requests if request.start == b"large/"]) <= 3
     assert len(requests) <= 6
     assert await router.count(prefix=b"large/", start=keys[1]) == 8999
     assert [key async for key, _ in router.scan(prefix=b"large/", reverse=True, keys_only=True)] == keys[::-1]

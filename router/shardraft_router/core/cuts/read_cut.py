@@ -105,6 +105,11 @@ class ReadCut:
         is_unchanged = not is_first and cut.changes == changes
         self.is_fixed = is_unchanged or all(cut.covers(report.needs) for report in reports)
 
+    def is_kept_by(self, reply: HostPage) -> bool:
+        """Returns whether a later round's ``reply`` was read at this cut, and not at a lower one."""
+        report = report_in(reply.reply.cut)
+        return report is not None and report.cut.indexes == self.cut.indexes
+
     @property
     def starts(self) -> list[ShardStart]:
         """The positions of a fixed cut that is exact, or was found without rows."""

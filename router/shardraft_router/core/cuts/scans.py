@@ -150,11 +150,33 @@ class CutScan(MergingCursor):
         if not self._cut.add_round(page.replies, not self._is_linearizable()) and self._cut.is_fixed:
             for reply in page.replies:
                 self._add_page(reply, keys)
-            if self._merge_pages() or (keys == self._wanted and not self._streams.streams):
+            if (yield from self._complete_page(keys)):
                 self._finish()
                 return True
         self._start_again()
         return False
+
+    def _complete_page(self, keys: KeyRange) -> Generator[Call, None, bool]:
+        """Ask each host that has more than its share for further rows. Returns whether the cut sufficed for all rows.
+
+        The cut was chosen without those rows, so they are read in another round, which must leave it unchanged.
+        """
+        streams, asked_again = self._streams, list[str]()
+        while not self._merge_pages():
+            if not streams.streams:
+                return keys == self._wanted
+            stream = next(each for each in streams.streams if self._is_awaited(each))
+            if stream.endpoint in asked_again:
+                return False  # The values are large, and a long read needs pins.
+            asked_again.append(stream.endpoint)
+            call = streams.request_page(stream, self._request(LATER_ROUND), self._page_limit(), self._deadline_us)
+            if not call.done:
+                yield call
+            pages = streams.take_pages()
+            if any(each.search is not None for each in streams.streams) or not self._cut.is_kept_by(pages[0][0]):
+                return False
+            self._add_page(pages[0][0], pages[0][1])
+        return True
 
     def _is_linearizable(self) -> bool:
         policy = self._options.consistency
