@@ -20,6 +20,8 @@ pytestmark = pytest.mark.slow
 
 KEYS = [b"long/%02d" % number for number in range(40)]
 PINS_BYTES_MAX = 1 << 20
+TIMEOUTS_SECONDS = (1, 5, 30)
+"""A read that cannot be whole lasts until its timeout. On a busy machine, a short one may end before any reply."""
 
 
 @pytest.fixture(scope="module")
@@ -123,19 +125,24 @@ def without_agreement(router, monkeypatch):
 @pytest.mark.parametrize("arguments", [["scan"], ["scan", "--count"], ["ls"], ["watch", "--follow", "--limit=1"]])
 def test_a_command_names_its_own_option(hosts, without_agreement, capsys, arguments):
     line = [*arguments, "long/", "--endpoint", hosts.endpoint]
-    assert run([*line, "--timeout=1"]) == 3
-    option = capsys.readouterr().err.split()[-1]
+    for seconds in TIMEOUTS_SECONDS:
+        assert run([*line, f"--timeout={seconds}"]) == 3
+        if "the replicas disagree" in (errors := capsys.readouterr().err):
+            break
+    option = errors.split()[-1]
     assert (option, run([*line, "--timeout=60", option])) == ("--no-whole", 0)
 
 
 @pytest.mark.replaces_code
 @pytest.mark.parametrize("path", ["/v1/kv", "/v1/count", "/v1/children"])
 def test_http_names_its_own_parameter(hosts, without_agreement, path):
-    with served(Gateway(hosts.endpoints, timeout_seconds=1, takes_plain=True)) as call:
-        problem = call("GET", f"{path}?prefix=long/").problem(503)
-        parameter = problem["detail"].split()[-1]
-        assert (problem["code"], parameter) == ("not_whole", "whole=false")
-        assert call("GET", f"{path}?prefix=long/&timeout=60&{parameter}").status == 200
+    for seconds in TIMEOUTS_SECONDS:
+        with served(Gateway(hosts.endpoints, timeout_seconds=seconds, takes_plain=True)) as call:
+            problem = call("GET", f"{path}?prefix=long/").problem(503)
+            assert call("GET", f"{path}?prefix=long/&timeout=60&whole=false").status == 200
+        if "the replicas disagree" in problem["detail"]:
+            break
+    assert (problem["code"], problem["detail"].split()[-1]) == ("not_whole", "whole=false")
 
 
 def test_the_watch_command_marks_the_end_of_a_group_and_resumes_inside_one(hosts, router, capsys):

@@ -29,7 +29,8 @@ def diverge(site, process):
         store.commit_state(StateBatch(0, (MachineImage(attrs.evolve(state, revision=state.revision + 1), {}),)))
     site.configure(hash_check_entries=1, flush_age_ms_max=100)
     site.start(process)
-    site.wait(lambda: site.status(process).readiness.ready)
+    # An election or the planner may append an entry, whose check finds the difference before the process is ready.
+    site.wait(lambda: (readiness := site.status(process).readiness).ready or readiness.code == "diverged")
     site.write()
 
 

@@ -182,7 +182,7 @@ def test_a_listing_is_of_one_moment_and_the_writes_during_it_follow(
         return reads[-1]
 
     monkeypatch.setattr(WholeListing, "read", read_and_write)
-    gateway = Gateway(cluster.endpoints, takes_plain=True)
+    gateway = Gateway(cluster.endpoints, timeout_seconds=60, takes_plain=True)
     with served(gateway) as call, call.open("GET", following(prefix)) as stream:
         assert read_listing(stream)[0] == items
         changed = [keys[0], *keys[2000:], f"{prefix}new"]

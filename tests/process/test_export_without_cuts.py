@@ -84,7 +84,10 @@ def test_an_export_that_has_lost_the_history_starts_again(tmp_path, between_page
         eventually(is_compacted, within_seconds=120)
 
     config = {"limits": {"log_bytes_max": LOG_BYTES_MAX}}
-    with cluster_without_cuts(hosts=1, shards=1, config=config) as hosts, open_router(hosts.endpoints) as router:
+    with (
+        cluster_without_cuts(hosts=1, shards=1, config=config) as hosts,
+        open_router(hosts.endpoints, timeout_seconds=60) as router,
+    ):
         fill(router)
         between_pages.append(overrun)
         assert command(hosts, "export", tmp_path / "out", "--prefix", "bank/") == 0

@@ -38,8 +38,12 @@ def test_routers_and_buckets_start_from_a_stale_listing_only_on_request(hosts):
             assert [change.value for change in changes.take()] == [b"8"]
         with router.bucket("{config}/").follow(policy=Stale()) as changes:
             assert [(change.key, change.value) for change in changes.take()] == [("workers", 8)]
-        with pytest.raises(TooStale, match="pass policy=Stale"), router.follow(timeout_seconds=2):
-            pass
+        for seconds in (2, 20):  # On a busy machine, a short timeout may end before the refusal arrives.
+            with pytest.raises((TooStale, TimeoutError)) as refused, router.follow(timeout_seconds=seconds):
+                pass
+            if refused.type is TooStale:
+                break
+        assert (refused.type, "pass policy=Stale" in str(refused.value)) == (TooStale, True)
         with pytest.raises(TypeError, match="Stale"):
             router.follow(policy="stale")
 

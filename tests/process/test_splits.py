@@ -40,7 +40,7 @@ def test_a_new_hash_cluster_splits_and_restarts_with_its_original_command_line(t
         assert json.loads(command(cluster.endpoints, "split 1 --json").out)["new_shard"] == 2
         assert router.admin.split(2).new_shard == 3
         assert {router.admin.shard_of(b"key-%d" % number) for number in range(100)} == {1, 2, 3}
-        assert router.admin.health().findings == ()
+        eventually(lambda: router.admin.health().findings == ())  # The learner gets the new shards a little later.
         with urllib.request.urlopen(f"http://{cluster.ready_info['http']}/v1/kv/%7Buser007%7D/name") as response:
             assert response.read() == b"7"
         assert "is off" in command(cluster.endpoints, "reshape --off").out

@@ -79,5 +79,5 @@ async def test_the_reads_of_a_new_cluster_are_whole():
 
 @pytest.mark.slow
 async def test_the_reads_of_a_local_store_are_whole(tmp_path):
-    async with shardraft.open_local(tmp_path / "store", shards=4) as store:
+    async with shardraft.open_local(tmp_path / "store", shards=4, timeout_seconds=60) as store:
         await assert_whole_beside_moves(store)

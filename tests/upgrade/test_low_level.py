@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from shardraft.cli.main import run
 from shardraft.levels import LEVEL_MIN
 from shardraft_router.blocking import DeadlineExceeded, Stale, Unimplemented, open_router
 from tests.eventually import eventually
@@ -65,7 +66,7 @@ def test_calls_at_a_held_cluster_name_the_remedy_and_work_after_it(cluster, tmp_
         assert not (tmp_path / "keys.jsonl").exists()
         assert f"held at {LEVEL_MIN - 1}" in run_command(None, "level", *target)
         assert f"feature level {LEVEL_MIN - 1} is in use" in run_command(None, "status", *target)
-        assert "healthy" in run_command(None, "health", *target)
+        eventually(lambda: run(["health", *target]) == 0, within_seconds=60)  # A change of leader shows for a moment.
 
         run_command(None, "level", "--release", *target)
         for call in calls_of(router):
@@ -81,8 +82,12 @@ def test_a_program_that_starts_before_the_last_founder_waits_for_it(cluster):
     with ExitStack() as stack:
         router = stack.enter_context(open_router(cluster.voter_endpoints, timeout_seconds=60))
         put = stack.enter_context(ThreadPoolExecutor()).submit(router.put, KEYS[0], b"early")
-        with pytest.raises(DeadlineExceeded, match="is starting"):
-            router.get(KEYS[0], timeout_seconds=3)
+        for seconds in (3, 20):  # On a busy machine, a short timeout may end before any reply.
+            with pytest.raises(DeadlineExceeded) as raised:
+                router.get(KEYS[0], timeout_seconds=seconds)
+            if "is starting" in str(raised.value):
+                break
+        raised.match("is starting")
         cluster.start(3)
         put.result()
         assert router.get(KEYS[0]) == b"early"
