@@ -16,6 +16,8 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Index, ShardId
 
 ReadShard: TypeAlias = tuple[ShardStateMachine, Selection]
+_Examined: TypeAlias = tuple[ShardStateMachine, int, list[Write]]
+"""A shard, and the result of its ``Past.lower_cut``."""
 
 
 def holds_on(machine: ShardStateMachine, wanted: Selection) -> list[Hold]:
@@ -39,25 +41,39 @@ def applied_cut(shards: list[ReadShard]) -> Cut:
     return cut
 
 
+def _lower_shards(cut: Cut, with_parts: list[ReadShard]) -> list[_Examined] | None:
+    """Lower ``cut`` until no shard changes it. Returns None if one has forgotten a part that may not be in it."""
+    host_needs = with_parts[0][0].past.host_needs
+    outside = {name for name in host_needs if name not in cut.indexes}
+    found: list[_Examined] = []
+    changes = -1
+    while changes != cut.changes:
+        # A pass that lowers the cut may miss doubts, but another pass follows it.
+        changes, found, doubts = cut.changes, [], cut.unmet(host_needs)
+        for machine, wanted in with_parts:
+            lowered = machine.past.lower_cut(cut, machine.key_range.start, wanted, doubts, outside)
+            if lowered is None:
+                return None
+            found.append((machine, lowered[0], lowered[1]))
+    return found
+
+
 def lower(cut: Cut, shards: list[ReadShard], starts_stream: bool = False) -> CutReport | None:
     """Lower ``cut``, which must have all ``shards``. Returns None if one has forgotten a part that may not be in it."""
     report, given = CutReport(cut), dict(cut.indexes) if starts_stream else cut.indexes
     with_parts = [shard for shard in shards if shard[0].transactions.needs]
-    found: list[tuple[bytes, ByName, list[Write]]] = []
-    changes = -1
-    while changes != cut.changes:
-        changes, found = cut.changes, []
-        for machine, wanted in with_parts:
-            name = machine.key_range.start
-            lowered = machine.past.lower_cut(cut, name, wanted)
-            if lowered is None:
-                return None
-            found.append((name, lowered[0], lowered[1]))
-    for name, older, parts in found:
-        needs, index = report.needs, cut.indexes[name]
-        for other, needed in older.items():
-            if needed > needs.get(other, 0):
-                needs[other] = needed
+    if not with_parts:
+        return report
+    found = _lower_shards(cut, with_parts)
+    if found is None:
+        return None
+    own = {shard[0].key_range.start for shard in shards}  # The lowering has checked the needs of these exactly.
+    needs, others = ByName(), [name for name in found[0][0].past.host_needs if name not in own]
+    for machine, first, parts in found:
+        name = machine.key_range.start
+        index = cut.indexes[name]
+        if others:
+            _merge_needs(needs, machine.past.needs_before(first), others)
         for part in parts:
             if cut.has(part.transaction, part.lock_point):
                 raise_needs(needs, part.lock_point)
@@ -65,19 +81,28 @@ def lower(cut: Cut, shards: list[ReadShard], starts_stream: bool = False) -> Cut
                     report.parts.append((name, part.revisions[0], part.revisions[1]))
             elif starts_stream and part.index - 1 == index < given[name]:
                 report.revisions[name] = part.entry_revision
-    for machine, _ in shards if found else ():
-        report.needs.pop(machine.key_range.start, None)  # The lowering has checked these exactly.
+    report.needs = {other: needs[other] for other in others if other in needs}
     return report
+
+
+def _merge_needs(needs: ByName, more: ByName, names: list[bytes]) -> None:
+    """Raise ``needs`` to ``more``, at least for ``names``."""
+    for name in names if len(names) < len(more) else list(more):
+        index = more.get(name, 0)
+        if index > needs.get(name, 0):
+            needs[name] = index
 
 
 def own_cut(replicas: Iterable[Replica]) -> dict[ShardId, Index]:
     """For each shard that has parts, return the index above which a stale read of all keys needs its past."""
     everything = Selection(KeyRange(), KeyRange(), 0)
     shards = [(replica.machine, everything) for replica in replicas if replica.serving and replica.has_caught_up]
-    machines = [machine for machine, _ in shards if machine.transactions.needs]
-    if not machines:
+    with_parts = [shard for shard in shards if shard[0].transactions.needs]
+    if not with_parts:
         return {}
-    cut = applied_cut(shards)
-    # Without a whole cut of all keys, a read of some keys may still need any record.
-    is_whole = lower(cut, shards) is not None
-    return {each.shard: each.past.saved_floor(cut, each.key_range.start) if is_whole else 0 for each in machines}
+    cut, machines = applied_cut(shards), [shard[0] for shard in with_parts]
+    if _lower_shards(cut, with_parts) is None:
+        # Without a whole cut of all keys, a read of some keys may still need any record.
+        return {each.shard: 0 for each in machines}
+    doubts = cut.unmet(machines[0].past.host_needs)
+    return {each.shard: each.past.saved_floor(cut, each.key_range.start, doubts) for each in machines}

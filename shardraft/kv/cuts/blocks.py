@@ -16,8 +16,11 @@ from shardraft.types import Index, Revision
 NO_TRANSACTION: Final[TransactionId] = (0, 0)
 WRITE_BYTES: Final = 400
 KEY_BYTES: Final = 96
-NAME_BYTES: Final = 96
-"""The approximate memory overhead of one remembered write, of each of its keys, and of a shard's name and index."""
+ELEMENT_BYTES: Final = 160
+"""The approximate memory overhead of one remembered write, of each of its keys, and of each element of its lock point.
+
+The last includes the element's entry in ``Block.former_needs``.
+"""
 SAVED_HEAD: Final = struct.Struct("<QQ")
 """The start of a saved past: the applied index, and the index of the last atomic write. It is valid on its own."""
 _ABSENT: Final = b"a"
@@ -49,7 +52,7 @@ class Write:
 
     @property
     def size_bytes(self) -> int:
-        size_bytes = WRITE_BYTES + NAME_BYTES * len(self.lock_point)
+        size_bytes = WRITE_BYTES + ELEMENT_BYTES * len(self.lock_point)
         for position, record in enumerate(self.records):
             size_bytes += KEY_BYTES + len(self.keys[position]) + (len(record) if isinstance(record, bytes) else 0)
         return size_bytes
@@ -58,20 +61,18 @@ class Write:
 class Block:
     """The remembered writes of consecutive entries. A past forgets whole blocks."""
 
-    def __init__(self, floor: Index, atomic_floor: Index, needs: ByName) -> None:
+    def __init__(self, floor: Index, atomic_floor: Index) -> None:
         self.floor = floor
         """No earlier block has a write above this index, and this block has none at or below it."""
         self.atomic_floor = atomic_floor
         """The index of the last atomic write before the block."""
-        self.needs = needs
-        """The needs of all parts before the block."""
-        self.encoded_needs = b""
-        """A cache for replies."""
+        self.former_needs: ByName = {}
+        """The values before the block of those needs that its parts have raised. All needs would take too much room."""
         self.writes: list[Write] = []
         self.parts: list[Write] = []
         """Those of ``writes`` that have a lock point."""
         self.key_count = 0
-        self.size_bytes = NAME_BYTES * len(needs)
+        self.size_bytes = 0
 
     def add(self, write: Write) -> int:
         """Append ``write``, and return its size."""
@@ -92,7 +93,7 @@ def encode_blocks(blocks: list[Block]) -> bytes:
         if not writes:
             continue  # A past forgets nothing beyond an empty block.
         writer.numbers([block.floor, block.atomic_floor, len(writes)])
-        write_by_name(writer, block.needs)
+        write_by_name(writer, block.former_needs)
         for write in writes:
             (first, last), (coordinator, number) = write.revisions, write.transaction
             writer.numbers([write.index, first, last, write.entry_revision, coordinator, number])
@@ -116,7 +117,8 @@ def decode_blocks(saved: bytes) -> list[Block]:
     blocks: list[Block] = []
     while reader.has_more:
         floor, atomic_floor, count = reader.numbers()
-        block = Block(floor, atomic_floor, read_by_name(reader))
+        block = Block(floor, atomic_floor)
+        block.former_needs = read_by_name(reader)
         for _ in range(count):
             index, first, last, entry_revision, coordinator, number = reader.numbers()
             lock_point, keys = read_lock_point(reader), reader.strings()

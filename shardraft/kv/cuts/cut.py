@@ -66,18 +66,29 @@ class Cut:
             return False
         return all(index <= self.at(name) for name, index in lock_point)
 
-    def covers(self, needs: ByName, own: bytes | None = None) -> bool:
-        """Returns whether parts of which only the ``needs`` are known are certainly all in the cut.
+    def covers(self, needs: ByName) -> bool:
+        """Returns whether parts of which only the ``needs`` are known are certainly all in the cut."""
+        return not self.unmet(needs)
+
+    def unmet(self, needs: ByName) -> ByName:
+        """For each of ``needs`` that the cut does not cover, return the highest need that it would cover."""
+        unmet: ByName = {}
+        for key, index in needs.items():
+            covered = self.covered_need(key)
+            if index > covered:
+                unmet[key] = covered
+        return unmet
+
+    def covered_need(self, key: bytes, own: bytes | None = None) -> Index:
+        """Return the highest need for the name ``key`` that the cut covers.
 
         The holds of the shard ``own`` are ignored, because that shard has written the parts.
         """
-        for key, index in needs.items():
-            name = self.name_of(key)
-            if name is None:
-                continue
-            if index > self.indexes[name] or (index >= self.oldest_holds.get(name, NO_LIMIT) and name != own):
-                return False
-        return True
+        name = self.name_of(key)
+        if name is None:
+            return NO_LIMIT
+        index = self.indexes[name]
+        return index if name == own else min(index, self.oldest_holds.get(name, NO_LIMIT) - 1)
 
     def meet(self, other: Cut) -> None:
         """Include only what ``other`` includes too."""

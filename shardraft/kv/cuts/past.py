@@ -39,6 +39,8 @@ class PastMemory:
         self.added_bytes = 0
         """By how much the pasts and pins have grown since the budgets were last checked."""
         self.records_plain_writes = False
+        self.needs: ByName = {}
+        """The highest needs of all replicas. Whatever a cut covers of these, no shard has to check again."""
 
 
 class Past:
@@ -53,6 +55,10 @@ class Past:
         self._below = below
         self._time_slice = time_slice
         self._memory = memory
+        self.host_needs = table.needs if memory is None else memory.needs
+        raise_needs(self.host_needs, tuple(table.needs.items()))
+        self._encoded_needs: tuple[Index, bytes] | None = None
+        """A cache for replies: the floor of a block, and the needs before it."""
         self.last_atomic = index
         """No atomic write is above this index."""
         self._last_recorded = index
@@ -73,9 +79,8 @@ class Past:
         """By the id of their read."""
 
     def _begin_block(self) -> Block:
-        block = Block(self._last_recorded, self.last_atomic, dict(self._table.needs))
+        block = Block(self._last_recorded, self.last_atomic)
         self._blocks.append(block)
-        self._grow(block.size_bytes)
         return block
 
     def _grow(self, size_bytes: int) -> None:
@@ -94,16 +99,16 @@ class Past:
 
         The writes serve only cuts from before the split. The child's needs keep a new cut from hiding any of them.
         """
-        needs, blocks = self._blocks[0].needs, list[Block]()
+        blocks: list[Block] = []
         for block in parent._blocks:
             if block.writes:
-                own = Block(block.floor, block.atomic_floor, needs)
+                own = Block(block.floor, block.atomic_floor)
                 own.writes, own.key_count, own.size_bytes = block.writes, block.key_count, block.size_bytes
                 blocks.append(own)
                 self._grow(own.size_bytes)
         self.last_atomic, self._last_recorded = parent.last_atomic, parent._last_recorded
         self._unrecorded = parent._unrecorded
-        self._blocks = [*blocks, Block(self._last_recorded, self.last_atomic, needs)]
+        self._blocks = [*blocks, Block(self._last_recorded, self.last_atomic)]
         self.pins = {read: pin.copy() for read, pin in parent.pins.items()}
 
     # Recording.
@@ -127,11 +132,17 @@ class Past:
         return Write(index, revisions, keys, records, is_atomic)
 
     def record(self, write: Write) -> None:
+        """Remember ``write``. If it is a part, it must not have raised the table's needs yet."""
         block = self._blocks[-1]
         is_full = block.key_count >= BLOCK_KEYS_MAX or len(block.parts) >= BLOCK_PARTS_MAX
         if is_full and write.index > self._last_recorded:
             block = self._begin_block()
         self._grow(block.add(write))
+        for name, index in write.lock_point:
+            former = self._table.needs.get(name, 0)
+            if index > former:
+                block.former_needs.setdefault(name, former)
+        raise_needs(self.host_needs, write.lock_point)
         self._last_recorded = write.index
         if write.is_atomic:
             self.last_atomic = write.index
@@ -168,51 +179,75 @@ class Past:
         last = len(self._blocks) - 1
         return last - 1 if last and self._blocks[last].writes else last
 
-    def _is_included(self, block: Block, cut: Cut, name: bytes) -> bool:
-        """Returns whether all atomic writes before ``block`` are certainly in ``cut``."""
-        return block.atomic_floor <= cut.indexes[name] and cut.covers(block.needs, name)
+    def needs_before(self, position: int) -> ByName:
+        """Return the needs of the parts before the block at ``position``. The caller must not change them."""
+        needs = self._table.needs
+        if position < len(self._blocks):
+            needs = dict(needs)
+            for block in reversed(self._blocks[position:]):
+                needs.update(block.former_needs)
+        return needs
 
-    def lower_cut(self, cut: Cut, name: bytes, wanted: Selection) -> tuple[ByName, list[Write]] | None:
+    def _first_doubtful_block(self, cut: Cut, name: bytes, doubts: ByName) -> int:
+        """Return the last position before which all atomic writes are certainly in ``cut``, or -1 if there is none.
+
+        ``doubts`` is ``cut.unmet(host_needs)``. The position may be the end of the blocks.
+        """
+        needs, index, position = self._table.needs, cut.indexes[name], len(self._blocks)
+        unmet: ByName = {}
+        for other, covered in doubts.items():
+            if needs.get(other, 0) > covered and needs[other] > cut.covered_need(other, name):
+                unmet[other] = cut.covered_need(other, name)
+        last_atomic = self.last_atomic
+        while unmet or last_atomic > index:
+            position -= 1
+            if position < 0:
+                break
+            block = self._blocks[position]
+            last_atomic = block.atomic_floor
+            for other, former in block.former_needs.items():
+                if former <= unmet.get(other, -1):
+                    del unmet[other]
+        return position
+
+    def lower_cut(
+        self, cut: Cut, name: bytes, wanted: Selection, doubts: ByName, outside: set[bytes]
+    ) -> tuple[int, list[Write]] | None:
         """Lower this shard's index in ``cut`` to just before the first part on a wanted key that is not in.
 
-        Returns the needs of older parts, which are all in, and the later parts on wanted keys. Returns None if this
-        replica has forgotten a part that may not be in.
+        ``doubts`` is ``cut.unmet(host_needs)``, and ``outside`` has the names in ``host_needs`` that the cut lacks.
+        Returns the position of a block before which all parts are in, and the later parts on wanted keys. Returns None
+        if this replica has forgotten a part that may not be in.
         """
+        blocks, first = self._blocks, self._first_doubtful_block(cut, name, doubts)
+        if first < 0:
+            return None
         # The newest needs spare examining parts, but could cost a round if another host has to meet them.
-        needs = self._table.needs
-        are_usable = not self._table.lock_points or all(other in cut.indexes for other in needs)
-        if are_usable and self.last_atomic <= cut.indexes[name] and cut.covers(needs, name):
-            return needs, []
-        blocks, first = self._blocks, self._first_recent_block()
-        if not self._is_included(blocks[first], cut, name):
-            low, high = -1, first
-            while high - low > 1:
-                middle = (low + high) // 2
-                low, high = (middle, high) if self._is_included(blocks[middle], cut, name) else (low, middle)
-            if low < 0:
-                return None
-            first = low
+        if first == len(blocks) and (not self._table.lock_points or self._table.needs.keys().isdisjoint(outside)):
+            return first, []
+        first = min(first, self._first_recent_block())
         parts = [part for block in blocks[first:] for part in block.parts if wanted.has_any(part)]
         for part in parts:
             if part.index > cut.indexes[name]:
                 break
             if not cut.has(part.transaction, part.lock_point):
                 cut.limit(name, cut.ends[name], part.index - 1)
-        return blocks[first].needs, parts
+        return first, parts
 
     def encoded_needs_of(self, keys: Sequence[bytes]) -> bytes:
         """Return needs that cover all parts that have written ``keys``, as one or two results of ``write_by_name``."""
         first = self._first_recent_block()
-        oldest = self._blocks[first]
-        oldest.encoded_needs = oldest.encoded_needs or _encode(oldest.needs)
+        if self._encoded_needs is None or self._encoded_needs[0] != self._blocks[first].floor:
+            self._encoded_needs = self._blocks[first].floor, _encode(self.needs_before(first))
+        older = self._encoded_needs[1]
         if not self._blocks[-1].writes:
-            return oldest.encoded_needs
+            return older
         wanted, needs = set(keys), ByName()
         for block in self._blocks[first:]:
             for part in block.parts:
                 if not wanted.isdisjoint(part.keys):
                     raise_needs(needs, part.lock_point)
-        return oldest.encoded_needs + _encode(needs) if needs else oldest.encoded_needs
+        return older + _encode(needs) if needs else older
 
     def add_pin(self, read: int, pin: Pin) -> None:
         self.pins[read] = pin
@@ -293,17 +328,15 @@ class Past:
                     return False
         return True
 
-    def saved_floor(self, cut: Cut, name: bytes) -> Index:
+    def saved_floor(self, cut: Cut, name: bytes, doubts: ByName) -> Index:
         """Return the index above which a flush must save the writes, so that a restarted replica can accept ``cut``.
 
         That is below the cut if the needs alone do not show that the parts up to the cut are all in.
         """
-        if cut.covers(self._table.needs, name):
-            return cut.indexes[name]
-        for block in reversed(self._blocks):
-            if self._is_included(block, cut, name):
-                return min(block.floor, cut.indexes[name])
-        return 0
+        first, index = self._first_doubtful_block(cut, name, doubts), cut.indexes[name]
+        if first == len(self._blocks):
+            return index
+        return 0 if first < 0 else min(self._blocks[first].floor, index)
 
     def _before_unfinished_parts(self) -> Index:
         """Return the index before the first part whose transaction may still be held in a shard on another host."""

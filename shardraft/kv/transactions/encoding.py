@@ -76,6 +76,10 @@ class Reader:
     def has_more(self) -> bool:
         return self._offset < len(self._encoded)
 
+    @property
+    def offset(self) -> int:
+        return self._offset
+
     def _advance(self, size: int) -> int:
         start = self._offset
         self._offset += size

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from shardraft.kv.cuts.cut import ByName
 from shardraft.requests.cuts import decode_needs
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import Index, ShardId
@@ -25,19 +26,33 @@ class CutContext:
         self.tasks = tasks
         self._links = links
         self._needs: dict[ShardId, tuple[bytes, int, dict[ShardId, Index]]] = {}
-        """Each shard's last needs: encoded, and decoded under the map of that epoch. They rarely change."""
+        """Each shard's last older needs: encoded, and decoded under the map of that epoch. They rarely change."""
+        self.highest_needs: dict[ShardId, Index] = {}
+        """For each shard, the highest index that ``needs_of`` has returned."""
 
-    def needs_of(self, shard: ShardId, encoded: bytes, shard_map: ShardMap) -> dict[ShardId, Index]:
-        """Return the index that a reply of ``shard`` needs in each other shard. Raises ``ValueError``."""
+    def needs_of(self, shard: ShardId, encoded: bytes, shard_map: ShardMap) -> list[dict[ShardId, Index]]:
+        """Return the indexes that a reply of ``shard`` needs in other shards. Raises ``ValueError``.
+
+        A reply begins with the older needs, which may name all shards. Those of the recent parts on its keys follow.
+        """
         known = self._needs.get(shard)
-        if known is not None and known[0] == encoded and known[1] == shard_map.epoch:
-            return known[2]
+        if known is None or known[1] != shard_map.epoch or not encoded.startswith(known[0]):
+            older, end = decode_needs(encoded, 0)
+            known = encoded[:end], shard_map.epoch, self._by_shard(shard, older, shard_map)
+            self._needs[shard] = known
+        needs, start = [known[2]], len(known[0])
+        while start < len(encoded):
+            recent, start = decode_needs(encoded, start)
+            needs.append(self._by_shard(shard, recent, shard_map))
+        return needs
+
+    def _by_shard(self, shard: ShardId, by_name: ByName, shard_map: ShardMap) -> dict[ShardId, Index]:
         needs: dict[ShardId, Index] = {}
-        for name, index in decode_needs(encoded):
+        for name, index in by_name.items():
             owner = shard_map.shard_of(name).shard
             if owner != shard and index > needs.get(owner, 0):
                 needs[owner] = index
-        self._needs[shard] = encoded, shard_map.epoch, needs
+                self.highest_needs[owner] = max(index, self.highest_needs.get(owner, 0))
         return needs
 
     def substitutes_for(self, home: str, shard: Shard) -> list[str]:

@@ -59,8 +59,10 @@ class CutRead:
                     return False
             unheld[shard], spans[shard] = index, (applied, last_atomic)
             if encoded_needs:
-                needs.append(self._core.cuts.needs_of(shard, encoded_needs, self._shard_map))
-        return all(each.get(shard, 0) <= index for each in needs for shard, index in unheld.items())
+                needs += self._core.cuts.needs_of(shard, encoded_needs, self._shard_map)
+        highest = self._core.cuts.highest_needs  # Comparing all pairs of shards would take quadratic time.
+        doubtful = [(shard, index) for shard, index in unheld.items() if highest.get(shard, 0) > index]
+        return all(each.get(shard, 0) <= index for each in needs for shard, index in doubtful)
 
     def run(self) -> Steps:
         """Yield the calls to wait for, each of which the caller must cancel if it stops waiting."""
