@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -21,10 +20,10 @@ EXAMPLE_VALUES: Final = {
     "resource": "streams",
     "shortage": "a third machine is needed",
 }
-_OUTPUT_COLUMNS: Final = 80
 _SHARED_STEPS: Final = {
     "add each machine": Cause.FEW_HOSTS.remedy.deployment_steps,
     "replace each machine": Cause.FENCED.remedy.deployment_steps,
+    "roll out the setting": Cause.QUOTA_NEAR.remedy.deployment_steps,
 }
 """The long steps with which the remedies of several causes end, by the text of the link that replaces them."""
 
@@ -34,17 +33,15 @@ def finding_reference() -> Iterator[str]:
     for title, codes in SECTIONS.items():
         yield f"## {title}\n"
         for name, code in codes.items():
-            line = f"- {'warning: ' if title == 'Warnings' else ''}{code.example} [{name}]"
-            output = textwrap.fill(line, _OUTPUT_COLUMNS, subsequent_indent="  ", break_on_hyphens=False)
-            yield f"### {name}\n\n{code.meaning}\n\n```text\n{output}\n```\n"
-            for cause in code.causes:
+            yield f"### {name}\n\n{code.meaning}\n"
+            own = [cause for cause in code.causes if first_codes.setdefault(cause, name) == name]
+            for cause in own:
                 if cause.remedy.situation:
                     yield f"**{cause.remedy.situation}**\n"
-                first = first_codes.setdefault(cause, name)
-                if first == name:
-                    yield from _remedy(cause.remedy)
-                else:
-                    yield f"- Remedy: see [{first}](#{first}).\n"
+                yield from _remedy(cause.remedy)
+            if others := dict.fromkeys(first_codes[cause] for cause in code.causes if cause not in own):
+                links = ", ".join(f"[{other}](#{other})" for other in others)
+                yield f"For {'further' if own else 'its'} causes, see {links}.\n"
     yield "## Shared steps\n\nSeveral remedies for a deployment end with one of these:\n"
     yield from (f"- {_markdown(steps[0].upper() + steps[1:])}." for steps in _SHARED_STEPS.values())
 

@@ -46,9 +46,7 @@ def level_command(
     A new cluster starts at the highest feature level that all its founders support, or at the lowest
     --hold-feature-level among them.
 
-    This version cannot run beside 0.10.0 or earlier. "shardraft deploy rollout" refuses a cluster with such hosts
-    before it stops a machine. A host or learner that finds such a peer or parent exits, and leaves its data directory
-    unchanged. This version's clients refuse such hosts, and refuse reads and writes while level 6 is in use.
+    For a cluster below level 7, see docs/reference/older-versions.md.
     """
     if hold is not None and release:
         raise click.UsageError("give either --hold N or --release")

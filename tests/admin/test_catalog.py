@@ -48,13 +48,14 @@ def test_the_page_has_one_heading_for_each_code_and_its_links_work():
 
 def test_the_page_has_each_remedy_once_and_links_to_it_from_the_other_codes():
     page = (ROOT / "docs/troubleshooting/findings.md").read_text()
-    assert page.count("- Procedure: ") == len(set(Cause) - {Cause.UNKNOWN})
-    assert page.count("- Remedy: ") == sum(len(code.causes) for code in CODES.values())
+    assert page.count("- Procedure: ") == page.count("- Remedy: ") == len(set(Cause) - {Cause.UNKNOWN})
     assert page.count("`shardraft drain machine:3`") == 1
-    links = re.findall(r"\*\*(.+)\*\*\n\n- Remedy: see \[.+\]\(#(.+)\)", page)
-    assert links
-    for situation, name in links:
-        assert [cause.remedy.situation for cause in CODES[name].causes].count(situation) == 1
+    sections = dict(section.split("\n", 1) for section in page.split("\n### ")[1:])
+    for name, code in CODES.items():
+        for cause in code.causes:
+            first = next(other for other in CODES if cause in CODES[other].causes)
+            assert cause.remedy.situation in sections[first]
+            assert first == name or f"[{first}](#{first})" in sections[name]
 
 
 def test_every_command_and_option_of_a_remedy_exists():
