@@ -24,7 +24,7 @@ _NO_TTL: Final = re.compile(r"|none|null|false|(0|-1)(\.0+)?")
 def with_checked_ttl(
     record: Record, extras: Mapping[str, object], names: Iterable[str], reading: FileReading
 ) -> Record:
-    """Return ``record``, with an error instead of its value if it lacks the TTL field, but another one may be a TTL.
+    """Return ``record``, with an error instead of its value if it has no TTL, but an unread field may hold one.
 
     ``extras`` has its unknown fields by normalized name, and ``names`` has the names of all fields as they are written.
     """
@@ -32,13 +32,17 @@ def with_checked_ttl(
     if suspect is None or record.ttl_seconds is not None or reading.ttl_field is None:
         return record
     written = {plain_name(name): name.strip() for name in names}
-    if reading.ttl_field in written:
+    has_ttl_field = reading.ttl_field in written
+    if has_ttl_field and reading.is_ttl_field_stated:
         return record
     name = shlex.quote(shown(written[suspect][:60].encode(errors="replace")))
-    remedy = f"pass --ttl-field {name} if it holds the remaining seconds"
-    if _OTHER_UNIT.search(suspect):
-        remedy = "convert it to a field ttl_seconds"
-    reason = f"its field {name} may be a TTL, which the import would drop: {remedy}, or pass --ttl-field none"
+    if has_ttl_field:  # Other records may use that field, and any other --ttl-field would drop their TTLs.
+        remedy = "put the remaining seconds into ttl_seconds, or pass --ttl-field ttl_seconds to read only that field"
+    elif _OTHER_UNIT.search(suspect):
+        remedy = "convert it to a field ttl_seconds, or pass --ttl-field none"
+    else:
+        remedy = f"pass --ttl-field {name} if it holds the remaining seconds, or pass --ttl-field none"
+    reason = f"its field {name} may be a TTL, which the import would drop: {remedy}"
     return Record(record.key, InvalidArgument(reason))
 
 

@@ -164,7 +164,7 @@ def import_command(
     member of a single JSON object becomes a key, unless the object only wraps a list of records; on
     one line, it needs a .json name or --format object. The pages of an HTTP list are such wrappers.
 
-    TTLs: A record without the TTL field fails if another field may hold a TTL: one that is named like
+    TTLs: A record without a TTL or -1 fails if another field may hold a TTL: one that is named like
     ttl or ttl_ms, or a number in one such as expires_in or expiration. Name that field with
     --ttl-field, or pass --ttl-field none. A date, as in expires_at, is skipped like any unknown field.
 
@@ -197,6 +197,7 @@ def import_command(
     """
     target = None if dry_run else target_of(options["endpoints"], options["timeout_seconds"])
     roles = field_roles(options["key_field"], options["value_field"], options["ttl_field"])
+    ttl_field_source = click.get_current_context().get_parameter_source("ttl_field")
     reading = FileReading(
         roles,
         options["encoding"],
@@ -204,6 +205,7 @@ def import_command(
         format=options["format"],
         values=options["values"],
         lease_seconds=options["lease_ttl"] or options["ttl"],
+        is_ttl_field_stated=ttl_field_source is not click.core.ParameterSource.DEFAULT,
     )
     is_directory = source != "-" and Path(source).is_dir()
     files = sorted(files_below(Path(source), excluded, reading.warnings)) if is_directory else None

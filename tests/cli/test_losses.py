@@ -72,12 +72,22 @@ def test_a_ttl_under_another_name_needs_an_option(router, shardraft, kind, name)
         {"settled": 3, "bottles": 12, "throttling": 1},
         {"ttl": "", "pttl": -1, "expiration": 0},
         {"expires": "2031-05-01", "expiry_year": 2031, "expired": 1},
-        {"ttl": 300, "ttl_seconds": ""},
+        {"ttl": 300, "ttl_seconds": -1},
     ],
 )
 def test_fields_that_only_resemble_a_ttl_are_skipped(router, shardraft, kind, fields):
     shardraft("import", as_file(kind, [{"key": "a", "value": "v", **fields}]))
     assert stored(router) == {"a": None}
+
+
+@any_kind
+def test_a_ttl_beside_an_empty_ttl_seconds_needs_an_option_that_keeps_the_other_ttls(router, shardraft, kind):
+    rows = [{"key": "a", "value": "v", "ttl": 300, "ttl_seconds": ""}]
+    file = as_file(kind, [*rows, {"key": "b", "value": "v", "ttl": "", "ttl_seconds": 7200}])
+    error = shardraft("import", file, code=2).err
+    assert stored(router) == {"b": 2}
+    shardraft("import", file, *advised("--ttl-field", error))
+    assert stored(router) == {"a": None, "b": 2}
 
 
 def test_a_ttl_in_milliseconds_must_be_converted(router, shardraft):
