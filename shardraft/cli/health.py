@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Set
 from typing import Final
 
 import click
@@ -17,6 +18,7 @@ from shardraft.cli.common.parameters import json_option
 from shardraft.cli.common.selecting import host_or_domain
 from shardraft.cli.common.target import is_dev_cluster, target_of, target_options, with_router
 from shardraft.reporting import EXIT_REFUSED, EXIT_UNAVAILABLE, named
+from shardraft.types import HostId
 from shardraft_router import Router
 
 _EXIT_CODES: Final = {"healthy": 0, "degraded": EXIT_REFUSED, "unavailable": EXIT_UNAVAILABLE}
@@ -66,23 +68,25 @@ def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...
     """
     target = target_of(endpoints, timeout_seconds)
 
-    async def check(router: Router) -> tuple[Health, bool]:
-        health = await router.admin.health(can_stop=can_stop or None)
-        return health, is_dev_cluster(target, router._driver.core.shard_map)
+    async def check(router: Router) -> tuple[Health, bool, set[HostId]]:
+        health, core = await router.admin.health(can_stop=can_stop or None), router._driver.core
+        return health, is_dev_cluster(target, core.shard_map), {each.host for each in core.learners}
 
-    health, is_dev = with_router(target, check, awaits="nothing")
+    health, is_dev, learners = with_router(target, check, awaits="nothing")
     if as_json:
         print_json(health.as_value())
     else:
-        print_coloured("\n".join(_lines_of(health, is_dev=is_dev)), _STYLES)
+        print_coloured("\n".join(_lines_of(health, is_dev=is_dev, learners=learners)), _STYLES)
     if health.can_stop is not None:
         return 0 if health.can_stop.safe else EXIT_REFUSED
     return _EXIT_CODES[health.verdict]
 
 
-def _lines_of(health: Health, *, is_dev: bool = False) -> list[str]:
+def _lines_of(health: Health, *, is_dev: bool = False, learners: Set[HostId] = frozenset()) -> list[str]:
     stop = health.can_stop
-    hosts = named("host", stop.hosts) if stop and stop.hosts else "these hosts"
+    stopping = set(stop.hosts if stop else ())
+    kinds = {"host": stopping - learners, "learner": stopping & learners}
+    hosts = " and ".join(named(noun, ids) for noun, ids in kinds.items() if ids) or "these hosts"
     lines = [health.verdict if stop is None else f"{'safe' if stop.safe else 'not safe'} to stop {hosts}"]
     previous_remedy = ""
     for finding in (stop or health).findings:

@@ -11,7 +11,7 @@ import pytest
 from docs.tools.finding_reference import EXAMPLE_VALUES
 from shardraft.admin.health.causes import IN_A_DEPLOYMENT, Cause
 from shardraft.admin.health.findings import Finding
-from shardraft.admin.health.verdict import Health, health_of
+from shardraft.admin.health.verdict import Health, StopCheck, health_of
 from shardraft.cli.health import _lines_of
 from shardraft.cli.main import run
 from tests.admin.test_redundancy import view_on
@@ -32,6 +32,14 @@ def test_the_remedy_for_a_dead_host_is_printed_once_as_the_manual_shows():
         _lines_of(health_of(view_on(["10.0.0.1", "10.0.0.2", "10.0.0.3"], down=(3,)))), shown, strict=True
     ):
         assert line.split()[-1] == example.split()[-1] if line[0] == "-" else line == example
+
+
+@pytest.mark.parametrize(
+    ("ids", "named"), [((2,), "host 2"), ((101,), "learner 101"), ((2, 101), "host 2 and learner 101")]
+)
+def test_a_stop_check_calls_a_learner_a_learner(ids, named):
+    health = Health("healthy", (), StopCheck(ids[0], True, (), ids))
+    assert _lines_of(health, learners={101, 102}) == [f"safe to stop {named}"]
 
 
 def test_every_remedy_is_printed_completely_with_at_most_one_command_per_line():
