@@ -64,6 +64,12 @@ def test_a_limit_on_sessions_rolls_only_once_it_is_flushed(deployment, member, m
     assert member.holds(deployment / HOST, "settings.toml")
 
 
+def test_a_dry_run_announces_the_check_of_a_changed_limit_on_sessions(deployment, member):  # noqa: F811
+    configure(deployment / HOST, SESSIONS)
+    update_deployment(deployment)
+    assert "sessions_max would change from 10000 to 20000: refuse" in member.install(deployment / HOST, dry_run=True)
+
+
 def test_stating_the_defaults_is_no_change(deployment, member, monkeypatch):  # noqa: F811
     monkeypatch.setattr(Observer, "without_flushed_session_limits", lambda _, counts_silent: [2])
     configure(deployment / HOST, "[raft]\nlease_ms = 0\n[limits]\nsessions_max = 10000\n")

@@ -28,7 +28,12 @@ from shardraft.deploy.installing.interruptions import deferred_signals
 from shardraft.deploy.installing.observer import Observer
 from shardraft.deploy.installing.service_files import ServiceFiles
 from shardraft.deploy.installing.services import Services
-from shardraft.deploy.installing.shared_settings import changed_settings, check_lease_unchanged, check_session_limits
+from shardraft.deploy.installing.shared_settings import (
+    changed_session_limits,
+    changed_settings,
+    check_lease_unchanged,
+    check_session_limits,
+)
 from shardraft.deploy.installing.start_check import STAGING_PREFIX, why_not_start
 from shardraft.deploy.installing.supervisors import advice_without_systemd
 from shardraft.deploy.installing.system import USER, Account, System
@@ -406,7 +411,9 @@ class Installation:
         # The restart of the only host machine stops all hosts.
         if len(manifest.endpoints) > 1 and self._system.unit_state(self._unit).is_running:
             check_lease_unchanged(changes)
-        if options.dry_run:
+        if options.dry_run:  # It may lack the right to read the certificates, and so cannot ask the cluster.
+            if changed := changed_session_limits(changes):
+                self._report(f"{changed}: refuse that, unless all hosts have flushed the replicated limits on sessions")
             return
         observer = self._observer(self._former_variables or self._variables)
         # A stopped or new machine is checked too, because the start of one host would override a hold on the level.

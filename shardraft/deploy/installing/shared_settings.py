@@ -58,12 +58,16 @@ def check_lease_unchanged(changes: Mapping[str, str]) -> None:
         )
 
 
+def changed_session_limits(changes: Mapping[str, str]) -> str:
+    """Describe the ``changes`` of the limits on sessions, or return ""."""
+    return ", ".join(changes[name] for name in _SESSION_LIMITS if name in changes)
+
+
 def check_session_limits(changes: Mapping[str, str], find_unflushed: Callable[[], Sequence[HostId]]) -> None:
     """Raise ``Conflict`` if ``changes`` include a limit on sessions, and a process might still apply its own value."""
-    changed = [changes[name] for name in _SESSION_LIMITS if name in changes]
-    if changed and (unflushed := find_unflushed()):
+    if (changed := changed_session_limits(changes)) and (unflushed := find_unflushed()):
         raise Conflict(
-            f"{', '.join(changed)}, but process {unflushed[0]} has not confirmed that it has flushed the replicated "
+            f"{changed}, but process {unflushed[0]} has not confirmed that it has flushed the replicated "
             "limits on sessions, so replicas could differ. Nothing was stopped. Keep the former value until all "
             "machines are up and upgraded. Then run shardraft level --release and shardraft compact, and change it "
             "(docs/operate/change-cluster.md#raising-the-limit-on-sessions). To undo a change while a machine is down, "
