@@ -20,6 +20,7 @@ class EtcdCalls:
         self._range = channel.unary_unary(messages.RANGE, response_deserializer=decode["RangeResponse"])
         self._delete = channel.unary_unary(messages.DELETE_RANGE, response_deserializer=decode["DeleteRangeResponse"])
         self._txn = channel.unary_unary(messages.TXN, response_deserializer=decode["TxnResponse"])
+        self._grant = channel.unary_unary(messages.LEASE_GRANT, response_deserializer=messages.read_lease)
         self._watch = channel.stream_stream(messages.WATCH, response_deserializer=decode["WatchResponse"])
 
     def get(self, key: bytes, *, is_stale: bool = False) -> Any:
@@ -42,6 +43,13 @@ class EtcdCalls:
         """Put the items in one transaction, and return its revision."""
         reply = self._txn(messages.txn_request([messages.put_request(*item) for item in items.items()], puts=True))
         return int(reply.header.revision)
+
+    def put_expiring(self, items: Mapping[bytes, bytes], ttl_seconds: int) -> None:
+        """A TTL that starts now needs a new lease, which all items share."""
+        lease = self._grant(messages.lease_request(ttl_seconds))
+        self._txn(
+            messages.txn_request([messages.leased_put_request(*item, lease) for item in items.items()], puts=True)
+        )
 
     def rewrite(self, keys: Iterable[bytes], written: int) -> None:
         """Read the keys, and write the values of the first ``written`` again if no key has changed."""

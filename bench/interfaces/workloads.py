@@ -19,6 +19,8 @@ from shardraft_router import Put, Stale, command
 
 VALUE: Final = b"v" * 256
 DIRECTORY_KEYS: Final = 50
+TTL_SECONDS: Final = 86_400
+"""Longer than a run, so that no expiry adds to the cost of a later workload."""
 
 
 @attrs.frozen(kw_only=True)
@@ -133,6 +135,15 @@ def put_many(count: int, site: Site) -> Workload:
     items = dict.fromkeys(keys_of("many/", count), VALUE)
     return Workload(
         units=count, python=lambda router, _: router.put_many(items), etcd=lambda: site.etcd.put_many(items)
+    )
+
+
+def put_expiring(count: int, site: Site) -> Workload:
+    items = dict.fromkeys(keys_of("expiring/", count), VALUE)
+    return Workload(
+        units=count,
+        python=lambda router, _: router.put_many(items, ttl_seconds=TTL_SECONDS),
+        etcd=lambda: site.etcd.put_expiring(items, TTL_SECONDS),
     )
 
 
@@ -416,6 +427,7 @@ WORKLOADS: Final[dict[str, Prepare]] = {
     **_sized("count of {} keys", count_keys, 3, 20_000),
     **_sized("put of {} bytes", put, 256, 100_000),
     **_sized("put_many of {} keys", put_many, 4, 1_000),
+    **_sized("put_many with a TTL, {} keys", put_expiring, 4, 1_000),
     **_sized("batch of {} puts", batch, 4, 1_000),
     **_sized("transaction on {} keys", transact, 4, 1_000),
     **_sized("transaction that reads {} keys and writes one", partial(transact, written=1), 4, 1_000),
