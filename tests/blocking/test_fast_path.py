@@ -7,6 +7,7 @@ code can run during a call: the check of leases, each side of a poll, the end of
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import select
@@ -84,8 +85,8 @@ def _write_across_shards(transaction: Any, key: str) -> None:
         transaction.put(each, b"6")
 
 
-class Read(BaseException):
-    """Carries values out of a transaction. Unlike an ``Exception``, it is not followed by a validation."""
+class Read(asyncio.CancelledError):
+    """Carries values out of a transaction. As a cancellation, it is not followed by a validation."""
 
 
 OPERATIONS: dict[str, Operation] = {

@@ -330,12 +330,17 @@ async def test_a_nested_read_does_not_wait_for_the_enclosing_transaction(router,
     assert (seen, await router.get(b"nested")) == ([None, b"r"], b"ro")
 
 
-async def test_a_transaction_that_reads_one_key_and_nothing_else_runs_at_most_twice(router):
+@pytest.mark.parametrize("outlasts_timeout", [False, True])
+async def test_a_transaction_that_reads_one_key_and_nothing_else_runs_at_most_twice(router, outlasts_timeout):
     async def read(transaction):
         values.append(await transaction.get(b"hot"))
         # Write directly through the core, so that the write appears to come from another process.
         await router._driver.wait(router._core.write(PUT, b"hot", b"%d" % len(values), ANY_REVISION, deadline_us))
+        if outlasts_timeout:  # Move the attempt into the past, as if the function had worked until its deadline.
+            run = transaction._run
+            run._began_us, run.deadline_us = 2 * run._began_us - run.deadline_us, run._began_us
 
+    await router.delete(b"hot")
     deadline_us, values = router._driver.begin(None), []
     await router.transact(read)
     assert values == [None, b"1"]

@@ -82,6 +82,7 @@ class ShardraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport
         name, step = _moving_key(key), expiry / MOVING_WINDOW_STEPS
 
         def acquire(transaction: BucketTransaction[Any]) -> bool:
+            transaction._raw._confirm_reads()  # Refusals can be most of the load, and then take only one request.
             entries = _recent(transaction.get(name), expiry)
             if sum(hits for _, hits in entries) + amount > limit:
                 return False

@@ -61,8 +61,10 @@ class SimTransaction:
             yield from function(run)
             if run.workspace.is_single_read and not self.guards_other_reads:
                 run.committed = True
-            else:
-                yield from run.commit()
+                return
+            if not self.guards_other_reads:
+                run.allow_time_to_confirm()
+            yield from run.commit()
 
     def _wake(self) -> None:
         if self._sleep is not None:

@@ -4,7 +4,7 @@ import pytest
 
 from shardraft.requests import Consistency
 from shardraft.shards.keyspace import prefix_range
-from shardraft.sim.workloads.transactions import SimTransaction, scan_into
+from shardraft.sim.workloads.transactions import SimTransaction, scan_into, simulated_work
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.prefix_deletion import PrefixDeletion
 from tests.sim.cluster import Cluster
@@ -144,3 +144,64 @@ def test_a_single_read_that_fails_its_validation_is_repeated_without_waiting(gua
     client.pump()
     assert finish(cluster, [transaction])
     assert is_reserved == [False] * losses + [waits], "a reservation would delay the key's writers"
+
+
+@pytest.mark.parametrize(("before_us", "after_us"), [(0, 0), (700_000, 0), (0, 1_500_000), (700_000, 1_500_000)])
+def test_a_read_of_one_busy_key_succeeds_in_two_attempts_if_the_first_read_was_in_time(before_us, after_us):
+    cluster = settled()
+    client, key = cluster.client(), key_in(cluster, 1)
+
+    def function(run):
+        yield simulated_work(client, before_us)
+        yield from run.read(run.workspace, [key])
+        yield cluster.put(key, b"")
+        yield simulated_work(client, after_us)
+
+    transaction = SimTransaction(client, 1_000_000)
+    transaction.guards_other_reads = False
+    client.core.tasks.spawn(transaction.perform(function))
+    client.pump()
+    cluster.run_until(lambda: transaction.run.committed or transaction.error)
+    assert (transaction.error, transaction.run.attempts) == (None, 2)
+
+
+def test_the_wait_for_a_single_read_does_not_extend_the_deadline():
+    cluster = settled()
+    client, key = cluster.client(), key_in(cluster, 1)
+    transaction = SimTransaction(client, 10_000_000)
+    transaction.guards_other_reads, deadline_us = False, transaction.run.deadline_us
+    client.core.tasks.spawn(transaction.perform(lambda run: run.read(run.workspace, [key])))
+    client.pump()
+    assert finish(cluster, [transaction])
+    assert transaction.run.workspace.is_single_unconfirmed_read
+    assert transaction.run.deadline_us == deadline_us
+
+
+def cost_beside_a_deletion(kind, uses_cuts):
+    """Return the read requests of the function and of the validation, and the log entries of the validation."""
+    cluster = settled()
+    client, other, leader = cluster.client(), key_in(cluster, 1, b"other"), cluster.leader(1)
+    cluster.write(other, b"")
+    cluster.client(leader)
+    client.core._exchange.uses_cuts = uses_cuts
+    counts = [(read_requests(cluster), entries(cluster))]
+
+    def function(run):
+        yield from reading(cluster, kind)(run)
+        deletion = cluster.delete(other, via=leader)
+        while not deletion.done:
+            yield simulated_work(client, 1_000)
+        counts.append((read_requests(cluster), entries(cluster)))
+
+    assert finish(cluster, start(client, [function]))
+    cluster.run(seconds=0.5)
+    (before, _), (requests, appended) = counts
+    return requests - before, read_requests(cluster) - requests, entries(cluster) - appended
+
+
+@KINDS
+def test_beside_deletions_the_second_read_adds_one_read_to_the_snapshot_read(kind):
+    _, snapshot_requests, snapshot_entries = cost_beside_a_deletion(kind, False)
+    first, validating, appended = cost_beside_a_deletion(kind, True)
+    assert appended == snapshot_entries > 0
+    assert validating <= snapshot_requests + first

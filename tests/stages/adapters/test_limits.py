@@ -12,6 +12,7 @@ from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
 
 from shardraft import testing
+from shardraft_router import Transaction
 from shardraft_router.adapters import limits as adapter
 from tests.eventually import eventually
 from tests.stages.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
@@ -99,6 +100,13 @@ def test_a_moving_window_stays_small_and_drops_no_hit_early(router, url, tmp_pat
         assert exact <= storage.get_moving_window("key", 1000, 1000)[1] < exact + 5
     ((_, entries),) = router.bucket(f"limits/{tmp_path.name}/").scan()
     assert len(entries) <= 11
+
+
+def test_a_moving_window_refuses_without_a_second_read(url, monkeypatch):
+    storage = storage_from_string(url)
+    assert storage.acquire_entry("key", 1, 1000)
+    monkeypatch.setattr(Transaction, "_allow_time_to_confirm", lambda _: pytest.fail("the refusal is validated"))
+    assert not storage.acquire_entry("key", 1, 1000)
 
 
 def test_an_outage_fails_the_check_and_raises_the_frameworks_error():

@@ -1,0 +1,45 @@
+"""Tells the exceptions that a program's function raises itself from those that interrupt it."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from itertools import pairwise
+from opcode import opmap
+from traceback import walk_tb
+from types import FrameType
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Returns whether ``error`` is meant to stop the function from outside, so that no retry may drop it.
+
+    An ``Exception`` never counts, because any ``except Exception`` of the program would drop it too.
+    """
+    if isinstance(error, Exception):
+        return False
+    if isinstance(error, BaseExceptionGroup):
+        return any(is_interruption(each) for each in error.exceptions)
+    cancelled = getattr(sys.modules.get("trio"), "Cancelled", asyncio.CancelledError)
+    if isinstance(error, (KeyboardInterrupt, GeneratorExit, asyncio.CancelledError, cancelled)):
+        return True
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    if any(_is_signal_handler(called, caller) for caller, called in pairwise(frames)):
+        return True
+    # gevent and task queues inject their time limits, which therefore do not start at a ``raise`` statement.
+    return not (isinstance(error, SystemExit) or _starts_at_raise(error))
+
+
+def _is_signal_handler(called: FrameType, caller: FrameType) -> bool:
+    """A handler gets the interrupted frame as an argument. That identifies it even if it has uninstalled itself."""
+    return any(
+        each is caller for value in called.f_locals.values() for each in (value if type(value) is tuple else (value,))
+    )
+
+
+def _starts_at_raise(error: BaseException) -> bool:
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    if trace is None:
+        return True  # A member of a group may never have been raised.
+    return trace.tb_frame.f_code.co_code[trace.tb_lasti : trace.tb_lasti + 1] == bytes([opmap["RAISE_VARARGS"]])
