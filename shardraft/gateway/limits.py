@@ -64,7 +64,7 @@ class GatewayLimits:
 
     connections_max: int = 8192
     """The limit on open connections; a further one replaces the connection that has been idle longest."""
-    head_bytes_max: int = 32 << 10
+    head_bytes_max: int = 64 << 10
     """The size of the request line and headers; a larger request gets 431."""
     head_ms_max: int = 5_000
     """The time from the first byte of a request to the end of its headers; a slower request gets 408."""

@@ -8,6 +8,8 @@ import pytest
 from shardraft.gateway import GatewayLimits
 from shardraft.gateway.caller_socket import LINGER_SECONDS, READ_BYTES
 from shardraft.gateway.connection import IN_USE_SECONDS
+from shardraft.shards.keyspace import KeyRange
+from shardraft_router.core.watches.positions import Progress, encode_progress, position_of
 from tests.gateway.calling import head
 from tests.gateway.socketless import Peer, new_connections
 
@@ -104,6 +106,17 @@ def test_an_endless_head_is_refused_at_head_bytes_max(start, piece):
     for _ in range(1025):
         peer.send(piece)
     assert (statuses(peer), peer.has_ended) == ([431], True)
+
+
+def test_a_watch_of_the_most_shards_can_resume_inside_a_group_that_spans_them_all():
+    starts = [b"", *[number.to_bytes(2, "big") for number in range(1, 1024)]]
+    shards = [KeyRange(start, end) for start, end in zip(starts, [*starts[1:], b""], strict=True)]
+    position = position_of([(keys, number) for number, keys in enumerate(shards)], 0)
+    rest = tuple((keys, number + 1, number + 1) for number, keys in enumerate(shards))
+    token = encode_progress(bytes(32), KeyRange(), Progress(position, rest[:256], rest))
+    peer = Peer()
+    peer.send(head("GET", "/v1/watch", f"Last-Event-ID: {token}", f"Cookie: {'c' * 4096}"))
+    assert [request.headers[b"last-event-id"] for request in peer.requests] == [token.encode()]
 
 
 def test_more_bytes_do_not_extend_head_ms_max():

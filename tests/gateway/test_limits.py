@@ -16,7 +16,7 @@ MIB = 1 << 20
 CHUNKED = head("PUT", "/v1/kv/refused", "Transfer-Encoding: chunked")
 HALF_A_BODY = head("PUT", "/v1/kv/refused", "Content-Length: 10") + b"12345"
 REFUSED = {
-    "long header": (head("GET", "/", "X: " + "x" * 40_000), 431),
+    "long header": (head("GET", "/", "X: " + "x" * 70_000), 431),
     "endless header": (b"GET / HTTP/1.1\r\nX: " + b"x" * 100_000, 431),
     "many headers": (head("GET", "/", *["a:"] * 2000), 431),
     "long path": (head("GET", "/" + "x" * 70_000), 431),
