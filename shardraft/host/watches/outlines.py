@@ -53,13 +53,18 @@ def describe_entry(search: ShardSearch, source: Replica, changes: EntryChanges, 
 
 
 class Outlines:
-    """Finds the log positions of searches, and what they await. ``decode`` returns the entry after a revision."""
+    """Finds the log positions of searches, and what they await.
+
+    ``decode`` returns the entry after a revision. ``charge`` counts compared keys against the turn's budget.
+    """
 
     def __init__(
-        self, replicas: Mapping[ShardId, Replica], decode: Callable[[Replica, Revision], EntryChanges]
-    ) -> None:
+        self, replicas: Mapping[ShardId, Replica], decode: Callable[[Replica, Revision], EntryChanges],
+        charge: Callable[[int], None],
+    ) -> None:  # fmt: skip
         self._replicas = replicas
         self._decode = decode
+        self._charge = charge
 
     def outline(self, poll: HeldPoll, search: ShardSearch) -> PageOutline | None:
         """Return the outline of the page that has the search's changes. A page of plain writes needs none."""
@@ -98,6 +103,7 @@ class Outlines:
             name, index = source.machine.key_range.start, source.history.index_after(search.revision) - 1
             for before in source.history.entries_open_at(index):
                 changes = self._decode(source, before)
+                self._charge(len(changes.keys))
                 numbers = changes.matches(poll.subscription.bounds, poll.request.slot_bytes)
                 numbers = [number for number in numbers if wanted.holds(changes.keys[number])]
                 for part in changes.parts:
@@ -105,6 +111,7 @@ class Outlines:
                     if own and dict(part.lock_point).get(name, 0) <= index:
                         later[part.transaction] = (part, changes, own)
         holds = [hold for hold in machine.transactions.holds.values() if hold.index <= index]
+        self._charge(sum([min(len(hold.keys), CHECKED_KEYS_MAX) for hold in holds]))
         held = [hold.transaction for hold in holds if _writes_watched_key(hold, poll, wanted)]
         return LogPosition(name, index, (*held, *later))
 

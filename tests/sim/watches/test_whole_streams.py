@@ -120,6 +120,21 @@ def test_a_transaction_and_what_follows_it_wait_for_its_slowest_shard():
     assert watcher.as_of_us > began_us + 3_000_000
 
 
+def test_the_search_for_an_awaited_hold_counts_against_the_budget_of_a_turn():
+    scene = Scene()
+    cluster, _ = scene.cluster, scene.watch()
+    first, withheld = scene.key(1), scene.key(2)
+    unwatched = [scene.key(2, b"other/") for _ in range(500)]
+    scene.stall(withheld)
+    scene.begin(first, *unwatched, withheld)
+    cluster.run(seconds=0.5)
+    held = [(cluster.host(host).polls, poll) for host in (1, 2, 3) for poll in cluster.host(host).polls._held.values()]
+    ((polls, poll, search),) = [(*each, search) for each in held for search in each[1].searches if search.awaited]
+    bytes_before = polls._turn_bytes
+    polls._outlines.check_awaited(poll, search)
+    assert bytes_before - polls._turn_bytes >= len(unwatched) * 256
+
+
 def test_a_transaction_does_not_wait_for_a_period_if_its_other_shard_has_no_watched_change():
     scene = Scene()
     _, groups = scene.watch()
