@@ -2,11 +2,14 @@
 
 import pytest
 
-from shardraft.errors import DeadlineExceeded
+from shardraft.config import Limits
+from shardraft.errors import DeadlineExceeded, NotWhole
+from shardraft.requests import Consistency
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.freshness import Demand
 from tests.sim.reads.cut_script import CutScript, values_of
 from tests.sim.reads.scripted_reads import put
-from tests.sim.reads.test_cuts import old, split
+from tests.sim.reads.test_cuts import old, split, transfer
 
 
 def read_first_round(script, cursor, seconds=20):
@@ -51,3 +54,59 @@ def test_a_short_scan_fails_at_the_timeout_of_its_page():
     with pytest.raises(DeadlineExceeded, match="the deadline passed"):
         script.rest(cursor, seconds=1)
     assert script.cluster.now_ms - began_ms < 1100
+
+
+def spend_the_past_of_a_learner(script):
+    """Leave the learner with a half-written transaction that it has forgotten, and that the voters have finished."""
+    (learner,), keys = script.cluster.learners(), script.fill(6)
+    script.core.prefer(script.cluster.process(learner).endpoint)
+    script.values(Consistency.STALE)
+    script.write_half(put(keys[0], b"new"), put(keys[1], b"new"))
+    for _ in range(60):
+        transfer(script, [keys[0], keys[3]])
+    for voter in (1, 2, 3):
+        script.cluster.cut_one_way(voter, learner)
+    script.withheld_shard = None
+    script.cluster.run(seconds=3)
+    return keys
+
+
+def test_a_stale_read_leaves_a_preferred_learner_that_cannot_find_a_cut():
+    script = CutScript(limits=Limits(past_bytes_max=20_000), learners=(1,))
+    keys = spend_the_past_of_a_learner(script)
+    expected = old(keys) | dict.fromkeys([keys[0], keys[1], keys[3]], b"new")
+    assert script.values(Consistency.STALE, seconds=2) == expected
+    assert script.get_keys(keys, Consistency.STALE) == expected
+    assert script.get_keys([keys[1]], Consistency.STALE) == old([keys[1]]), "other reads stay at the learner"
+
+
+def test_a_listing_whose_every_round_trip_spans_a_flush_fails_at_its_timeout():
+    script = CutScript()
+    keys = script.fill()
+    script.flush()
+    cursor = script.open(is_exact=True)
+    cursor.holds_back = False
+
+    def read_beside_flushes():
+        for _ in range(30):
+            if (call := cursor.step(script.deadline_us(5))) is not None:
+                script.reader.pump()
+                script.cluster.wait(call)
+                script.plain(put(keys[-1], b"new"))
+                script.flush()
+
+    with pytest.raises(NotWhole):
+        read_beside_flushes()
+
+
+def test_a_bounded_read_that_has_started_again_reports_an_age_that_covers_what_it_omits():
+    script = CutScript()
+    keys = script.fill(6)
+    script.write_half(put(keys[0], b"new"), put(keys[1], b"new"))
+    transfer(script, [keys[0], keys[3]], b"newer")
+    script.cluster.run(seconds=1)
+    cursor, began_us = script.open(Demand(500_000)), script.reader.clock.now_us()
+    read_first_round(script, cursor)
+    script.withheld_shard = None
+    assert values_of(script.rest(cursor))[keys[3]] == b"newer"
+    assert began_us - 510_000 <= cursor.as_of_us <= began_us + 10_000

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from typing import Final
 
 from shardraft.requests import Consistency, OrderedScanRequest, ScanPart
-from shardraft.requests.cuts import CutRequest, encode_cut_request
+from shardraft.requests.cuts import FIRST_ROUND, CutRequest, encode_cut_request
 from shardraft.requests.scans import ONLY_KEYS_MAX
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core.exchange import Exchange
-from shardraft_router.core.scans.ordered_pages import OrderedPage, ScanOptions
+from shardraft_router.core.scans.ordered_pages import HostPage, OrderedPage, ScanOptions
+
+ATTEMPTS_PER_REPLICA: Final = 2
+"""After this many attempts, a read prefers other replicas. The first may only make a host record plain writes."""
 
 
 class NamedKeys:
@@ -47,6 +51,8 @@ class ScanRequests:
         self.options = options
         self.by_routing_key = by_routing_key
         self.named = named
+        self.attempts: dict[str, int] = {}
+        """How many first rounds each endpoint has answered."""
 
     def build(
         self, asked: CutRequest, parts: list[ScanPart], keys: KeyRange, limit: int, epoch: int, timeout_ms: int,
@@ -73,6 +79,13 @@ class FirstRound(OrderedPage):
         super().__init__(keys, spans, limit, options, deadline_us)
         self._requests = requests
         self._asked = asked
+        self.avoided = [endpoint for endpoint, count in requests.attempts.items() if count >= ATTEMPTS_PER_REPLICA]
+
+    def add_reply(self, reply: HostPage) -> None:
+        attempts = self._requests.attempts
+        if self._asked.stage == FIRST_ROUND and all(each.endpoint != reply.endpoint for each in self.replies):
+            attempts[reply.endpoint] = attempts.get(reply.endpoint, 0) + 1
+        super().add_reply(reply)
 
     def request(
         self, parts: list[ScanPart], limit: int, epoch: int, exchange: Exchange, now_us: int
