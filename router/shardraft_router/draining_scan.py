@@ -23,7 +23,8 @@ EarlyRows: TypeAlias = dict[bytes, Row | None]
 class DrainingScan:
     """An unordered scan of any size. The first early row of a key replaces whatever else the scan returns for it.
 
-    With ``is_exact``, a watch can continue the scan, which then holds back no rows.
+    With ``is_exact``, a watch can continue the scan, which then holds back no rows. It also keeps at most one page
+    of early rows, so it raises ``NotWhole`` if a slow consumer lets its pins overflow.
     """
 
     def __init__(
@@ -37,7 +38,7 @@ class DrainingScan:
     ) -> None:
         self._driver = router._driver
         self._keys = keys
-        self._options = ScanOptions(consistency_of(policy, router._core), ordered=False)
+        self._options = ScanOptions(consistency_of(policy, router._core), ordered=False, drains_ahead=not is_exact)
         self._timeout_seconds = timeout_seconds
         self._is_exact = is_exact
         self._early_rows: EarlyRows = {}

@@ -7,7 +7,7 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
-from shardraft.errors import Overloaded
+from shardraft.errors import NotWhole, Overloaded
 from shardraft.gateway.events import encode_event, encode_key_event
 from shardraft.gateway.exchange import HttpRequest
 from shardraft.gateway.streaming import begin_events, wait_for_capacity
@@ -55,7 +55,10 @@ async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *
 
 
 async def _send_whole(request: HttpRequest, new_listing: Callable[[], WholeListing], event_id: str) -> WholeListing:
-    """Send a listing at a cut, and return it. One that lacks memory is dropped, and starts again once it has that."""
+    """Send a listing at a cut, and return it. One that lacks memory is dropped, and starts again once it has that.
+
+    A listing also starts again if it loses its pins, as it does if a slow caller leaves them undrained.
+    """
     slots, held_bytes_max, reserved = request.backend.listings, request.backend.limits.held_bytes_max, 0
     while True:
         with closing(new_listing()) as listing:
@@ -64,6 +67,10 @@ async def _send_whole(request: HttpRequest, new_listing: Callable[[], WholeListi
                 await slots.acquire(request.timeout_seconds, has_begun)
                 try:
                     events = b"".join([encode_key_event(*listed, event_id) for listed in await listing.read()])
+                except NotWhole:
+                    if not has_begun:
+                        raise
+                    break
                 finally:
                     slots.release()
                 size = len(events) * (1 if listing.is_finished else HELD_BYTES_PER_EVENT_BYTE)

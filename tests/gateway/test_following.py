@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from shardraft import testing
+from shardraft.errors import NotWhole
 from shardraft.gateway import Gateway, GatewayLimits, events
 from shardraft.gateway.following import FIRST_LISTING, LATER_LISTING
 from shardraft.testing import BlockingCluster
@@ -188,6 +189,27 @@ def test_a_listing_is_of_one_moment_and_the_writes_during_it_follow(
         changed = [keys[0], *keys[2000:], f"{prefix}new"]
         assert sorted(next_event(stream)["key"] for _ in changed) == changed
     assert len(reads) > 1
+
+
+@pytest.mark.slow
+def test_a_listing_that_has_lost_its_pins_starts_again(
+    cluster: BlockingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    items = fill(cluster, {f"lost/{number:04}": "0" * 200 for number in range(5000)})
+    read, sent, failures = WholeListing.read, [], [NotWhole("the pins have overflowed")]
+
+    async def read_or_fail(listing: WholeListing) -> Any:
+        if sent and failures:
+            raise failures.pop()
+        sent.append(await read(listing))
+        return sent[-1]
+
+    monkeypatch.setattr(WholeListing, "read", read_or_fail)
+    with served(Gateway(cluster.endpoints, takes_plain=True)) as call, call.open("GET", following("lost/")) as stream:
+        for _ in range(1 + len(sent[0])):  # The first listing's reset and keys.
+            next_event(stream)
+        assert read_listing(stream)[0] == items
+    assert not failures
 
 
 @pytest.mark.slow

@@ -73,3 +73,15 @@ def test_many_listings_drain_their_pins_before_these_overflow_together():
     for cursor, rows in listings.items():
         rows += script.rest(cursor, seconds=1)
         assert values_of([*rows, *cursor.early_rows.values()]) == dict.fromkeys(keys, bytes(1000))
+
+
+def test_a_listing_drains_its_pins_while_its_consumer_pauses():
+    script = CutScript(limits=Limits(past_bytes_max=1000, pins_bytes_max=20_000))
+    keys = script.fill(150, bytes(1000))
+    cursor = script.open(is_exact=True)
+    rows = script.next_rows(cursor)
+    for start in range(30, len(keys), 10):
+        transfer(script, keys[start : start + 10])
+        script.cluster.run(seconds=0.25)
+    rows += script.rest(cursor)
+    assert values_of([*rows, *cursor.early_rows.values()]) == dict.fromkeys(keys, bytes(1000))

@@ -31,7 +31,7 @@ class PinRenewals:
         self._streams = streams
         self._drains = drains
         self.drained: list[Row] = []
-        """Records from the pins, oldest first. An absent key has revision 0. No more are requested while it has any."""
+        """Records from the pins, oldest first. An absent key has revision 0."""
         self._numbers: ByName = {b"": 0}
         """For the routing keys from each of these on, the number of the last record that has been received."""
         self._timer: Call | None = None
@@ -62,14 +62,15 @@ class PinRenewals:
         self._core.cuts.tasks.spawn(self._run())
 
     def _run(self) -> Steps:
-        tasks, has_more = self._core.cuts.tasks, False
+        tasks = self._core.cuts.tasks
+        interval_us_max = DRAIN_INTERVAL_US if self._drains else PIN_RENEWAL_US
+        interval_us = interval_us_max
         while not self._is_closed:
-            interval_us = DRAIN_INTERVAL_US if self._drains else PIN_RENEWAL_US
-            timer = self._timer = tasks.sleep(DRAIN_INTERVAL_US // 100 if has_more else interval_us)
+            timer = self._timer = tasks.sleep(interval_us)
             yield timer
             if self._is_closed:
                 return
-            drains = self._drains and not self.drained
+            drains = self._drains and (self._streams.options.drains_ahead or not self.drained)
             calls = [self.renew(stream, drains) for stream in self._streams.streams]
             has_more = False
             for call, parts in calls if drains else []:
@@ -77,6 +78,8 @@ class PinRenewals:
                 reply = call.reply  # A failure shows in the stream's next page.
                 if isinstance(reply, OrderedScanReply) and reply.cut:
                     has_more = self._absorb(reply, parts) or has_more
+            # The interval grows slowly, because the consumer may be about to take the records that block draining.
+            interval_us = DRAIN_INTERVAL_US // 100 if has_more else min(2 * interval_us, interval_us_max)
 
     def _absorb(self, reply: OrderedScanReply, parts: list[ScanPart]) -> bool:
         """Returns whether the reply has drained anything."""

@@ -72,6 +72,7 @@ class PinnedStreams:
         self._core = core
         self._cut = cut
         self._requests = requests
+        self.options = requests.options
         self.streams: list[PinnedStream] = []
 
     def send(
