@@ -57,7 +57,7 @@ class ReportedCluster:
         heard = tuple(LastContact(host, config.dead_after_ms + 1) for host in self.down)
         common = (2 * 10**12, 10**12, 0, shard_map, config)
         return [
-            HostReport(0, host, 10**6, f"rack-{host}", *common, [self._report(host, s) for s in shards], heard, ())
+            HostReport(0, host, 10**6, f"rack-{host}", *common, tuple(self._report(host, s) for s in shards), heard, ())
             for host, shards in self._running(shard_map)
         ]
 
