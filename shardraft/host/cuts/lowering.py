@@ -29,6 +29,19 @@ def holds_on(machine: ShardStateMachine, wanted: Selection) -> list[Hold]:
     ]
 
 
+def are_settled(machines: list[ShardStateMachine]) -> bool:
+    """Returns whether the applied states are certainly whole together, for any keys and without lowering."""
+    needs, met = machines[0].past.host_needs, 0
+    for machine in machines:
+        if machine.transactions.holds:
+            return False
+        need = needs.get(machine.key_range.start)
+        if need is not None and need <= machine.last_applied:
+            met += 1
+    # Another name may be that of a split which one of the replicas has not applied.
+    return met == len(needs) or len(machines) == 1
+
+
 def applied_cut(shards: list[ReadShard]) -> Cut:
     """Return the cut of the applied indexes, which need not be whole."""
     cut = Cut()

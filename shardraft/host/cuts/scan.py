@@ -6,7 +6,7 @@ from typing import Final
 
 from shardraft.errors import Compacted, InvalidArgument, ShardraftError, Unavailable
 from shardraft.host.context import HostContext
-from shardraft.host.cuts.lowering import ReadShard, applied_cut, holds_on, lower
+from shardraft.host.cuts.lowering import ReadShard, applied_cut, are_settled, holds_on, lower
 from shardraft.host.cuts.pages import PageUndo, read_named_keys, stored_of, within_spans
 from shardraft.host.reads.ordered import PART_BYTES, AdmittedPart, OrderedScan
 from shardraft.host.replica import SCAN_BYTES
@@ -18,6 +18,7 @@ from shardraft.kv.cuts.pins import Pin, Pinned, Selection, pinned_bytes
 from shardraft.kv.walk import COUNT_KEYS_MAX, KeyPage, KeyWalk
 from shardraft.requests import Consistency, OrderedScanReply, OrderedScanRequest
 from shardraft.requests.cuts import (
+    COMPLETE,
     FIXED,
     LATER_ROUND,
     ONE_PAGE,
@@ -76,8 +77,14 @@ class ScanAtCut(OrderedScan):
         if self._asked.stage == RELEASE:
             self._memory.release(self._asked.read)
             return self._send(_NO_ROWS, b"")
-        if self._cut is None and not self._choose_cut(now_us):
-            return SCAN_BYTES if self._waiting else self._start_again(now_us)
+        if self._cut is None:
+            is_settled = self._is_settled()
+            if is_settled or self._asked.stage == ONE_PAGE:
+                self._page = self._read_page()
+            if is_settled and self._page is not None and self._ends_read(self._page):
+                return self._send(self._page, COMPLETE)
+            if not self._choose_cut(now_us):
+                return SCAN_BYTES if self._waiting else self._start_again(now_us)
         if self._page is None and self._cut is not None:
             self._page = self._read_page()
         page = self._page
@@ -109,6 +116,14 @@ class ScanAtCut(OrderedScan):
 
     # Choosing the cut.
 
+    def _is_settled(self) -> bool:
+        if not self._asked.is_alone or self._errors:
+            return False
+        return are_settled([part.replica.machine for part in self._parts.values()])
+
+    def _ends_read(self, page: KeyPage) -> bool:
+        return not self._boundary(page) or (self._asked.stage == ONE_PAGE and len(page.keys) >= self._request.limit)
+
     def _choose_cut(self, now_us: int) -> bool:
         """Returns False if the read waits for a hold, or must start again."""
         asked = self._asked
@@ -119,9 +134,7 @@ class ScanAtCut(OrderedScan):
             self._cut = asked.cut
             self._attach_pins(now_us)
             return True
-        if asked.stage == ONE_PAGE:
-            self._page = self._read_page()
-        shards = self._shards(self._covered_by(self._page))
+        shards = self._shards(self._covered_by(self._page) if asked.stage == ONE_PAGE else self._keys)
         if asked.stage == LATER_ROUND:
             cut = asked.cut
             if any(cut.ends.get(machine.key_range.start) != machine.key_range.end for machine, _ in shards):

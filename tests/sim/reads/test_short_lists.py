@@ -3,7 +3,7 @@
 import pytest
 
 from shardraft.requests import Consistency
-from shardraft.requests.cuts import FIRST_ROUND, LATER_ROUND, ONE_PAGE
+from shardraft.requests.cuts import COMPLETE, FIRST_ROUND, LATER_ROUND, ONE_PAGE
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.cuts.requests import ScanRequests
 from shardraft_router.core.cuts.scans import CutScan
@@ -74,3 +74,27 @@ def test_a_linearizable_list_waits_for_a_transaction_that_holds_one_of_its_furth
     script.withheld_shard = None
     values = values_of(script.rest(cursor))
     assert values[keys[0]] == values[keys[LIMIT - 1]] == b"new"
+
+
+def first_reply_of_a_learner(script, limit):
+    cursor = CutScan(script.core, script.core.shard_map, KEYS, ScanOptions(Consistency.STALE, limit))
+    page = cursor.step(script.deadline_us())
+    rows = script.rest(cursor)
+    (reply,) = page.replies
+    return reply.reply, values_of(rows)
+
+
+@pytest.mark.parametrize("limit", [None, 2])
+def test_a_host_that_answers_the_whole_read_reports_no_cut_unless_a_transaction_is_half_written(limit):
+    script = CutScript(RouterLimits(), learners=(1,))
+    keys = script.fill(6)
+    script.write(put(keys[0], b"old"), put(keys[1], b"old"))
+    script.cluster.run(seconds=1)
+    script.values(Consistency.STALE)
+    expected = dict.fromkeys(keys[:limit], b"old")
+    reply, values = first_reply_of_a_learner(script, limit)
+    assert (reply.cut, values) == (COMPLETE, expected)
+    script.write_half(put(keys[0], b"new"), put(keys[1], b"new"))
+    reply, values = first_reply_of_a_learner(script, limit)
+    assert reply.cut != COMPLETE
+    assert values == expected

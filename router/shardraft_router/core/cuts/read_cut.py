@@ -8,7 +8,7 @@ from typing import Final
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.kv.cuts.cut import ByName, Cut
 from shardraft.requests import NO_KEYS, OrderedScanRequest, ScanPart
-from shardraft.requests.cuts import RELEASE, CutReport, CutRequest, decode_cut_report, encode_cut_request
+from shardraft.requests.cuts import COMPLETE, RELEASE, CutReport, CutRequest, decode_cut_report, encode_cut_request
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US, Index, Revision
 from shardraft_router.core.cuts.context import CutReader
@@ -81,6 +81,9 @@ class ReadCut:
 
         Returns why the read must start again, or an empty string.
         """
+        if len(replies) == 1 and replies[0].reply.cut == COMPLETE:
+            self.is_fixed = True
+            return ""
         reports = [report for each in replies if (report := report_in(each.reply.cut)) is not None]
         if len(reports) < len(replies):
             return FORGOTTEN

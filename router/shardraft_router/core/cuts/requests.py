@@ -77,6 +77,8 @@ class FirstRound(OrderedPage):
         options: ScanOptions, deadline_us: int,
     ) -> None:  # fmt: skip
         super().__init__(keys, spans, limit, options, deadline_us)
+        self.needs_only_rows = False
+        """Whether neither a stream nor another scan will use the cut."""
         self._requests = requests
         self._asked = asked
         self.avoided = [endpoint for endpoint, count in requests.attempts.items() if count >= ATTEMPTS_PER_REPLICA]
@@ -90,6 +92,7 @@ class FirstRound(OrderedPage):
     def request(
         self, parts: list[ScanPart], limit: int, epoch: int, exchange: Exchange, now_us: int
     ) -> OrderedScanRequest:
+        self._asked.is_alone = self.needs_only_rows and len(parts) >= len(self.parts)
         return self._requests.build(
             self._asked, parts, self.keys, limit, epoch, exchange.remaining_ms(self.deadline_us, now_us),
             self.options.continues or bool(self.replies), exchange.take_request_id(),

@@ -198,6 +198,7 @@ class CutScan(MergingCursor):
         if requests.named is not None:
             spans = list({shard_map.shard_of(key).key_range: None for key in requests.named.keys})
         page = FirstRound(requests, self._request(stage), keys, spans, self._page_limit(), options, deadline_us)
+        page.needs_only_rows = self._owns_cut and not self._cut.is_exact and options.limit != 0
         if shard_map.partitioning is Partitioning.HASH and spans[0] == KeyRange() and not requests.by_routing_key:
             if stage == ONE_PAGE:
                 page.rows_wanted, page.slots = page.limit, shard_map.slots
