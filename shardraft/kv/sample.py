@@ -83,9 +83,10 @@ class Sample:
     def is_coarse(self) -> bool:
         return self.size_bytes < COARSE_UNITS * self.unit_bytes
 
-    def bytes_without(self, changes: Mapping[bytes, Record | None]) -> int:
-        """Return the size of the rows that ``changes`` neither overwrite nor delete."""
-        return self.size_bytes - sum([self.weights[key] for key in self.weights.keys() & changes.keys()])
+    def bytes_without(self, older: Mapping[bytes, Record | None], newer: Mapping[bytes, Record | None]) -> int:
+        """Return the size of the rows that two sets of changes neither overwrite nor delete."""
+        changed = (self.weights.keys() & older.keys()) | (self.weights.keys() & newer.keys())
+        return self.size_bytes - sum([self.weights[key] for key in changed])
 
     def updated(self, changes: dict[bytes, Record | None], resolution: int = 0) -> Sample:
         """Return the sample after ``changes``, with a new ``resolution`` if given. An empty record is a deletion."""

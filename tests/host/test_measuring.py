@@ -5,12 +5,15 @@ from __future__ import annotations
 import pytest
 
 from shardraft.errors import InvalidArgument, NotLeader
+from shardraft.host.splits.measuring import BUFFER_SHARE, measure_for_planner
+from shardraft.kv.buffer import OVERLAP_KEYS_MAX
 from shardraft.kv.records import HEADER_BYTES
-from shardraft.kv.sample import RESOLUTION_MAX, Sample
+from shardraft.kv.sample import EMPTY_SAMPLE, RESOLUTION_MAX, Sample
 from shardraft.requests.splits import MeasureRequest
 from shardraft.shards.boundaries import CANDIDATES_MAX, MiddleFinder, boundary_between
 from shardraft.shards.keyspace import Partitioning
 from tests.host.cluster import Cluster, put_batch, write_request
+from tests.kv.replica import Replica, batch_of, delete, put
 
 
 def key(slot, name=b"k"):
@@ -73,6 +76,43 @@ def test_unflushed_keys_are_measured():
     assert cluster.leader_of(1).host.voters[1].machine.buffer_bytes
     reply = measure(cluster)
     assert (reply.size_bytes, reply.boundary) == (5000 * (4 + HEADER_BYTES + 5), key(50, b""))
+
+
+ROW_BYTES = 3 + HEADER_BYTES + 1000
+
+
+def replica_with(flushed_keys):
+    replica = Replica()
+    sample = EMPTY_SAMPLE.updated({key(slot): bytes(ROW_BYTES - 3) for slot in range(flushed_keys)})
+    replica.store.sample = lambda shard: sample
+    return replica
+
+
+def write(replica, slots):
+    replica.machine.write_part(batch_of(*[put(key(slot), bytes(1000)) for slot in slots]))
+
+
+@pytest.mark.parametrize(("keys", "error"), [(OVERLAP_KEYS_MAX // 2 - 2, 0), (4 * OVERLAP_KEYS_MAX, 0.02)])
+def test_the_size_during_a_flush_counts_each_key_once(keys, error):
+    replica = replica_with(100)
+    write(replica, range(50, 50 + keys))
+    replica.begin_flush()
+    write(replica, range(0, 2 * keys, 2))
+    replica.machine.write_part(batch_of(delete(key(51))))
+    live = {*range(50 + keys), *range(0, 2 * keys, 2)} - {51}
+    assert replica.machine.estimate_size() == pytest.approx(len(live) * ROW_BYTES, rel=error)
+
+
+@pytest.mark.parametrize(
+    ("buffered_keys", "split_keys", "measured_keys"),
+    [(50, 400, 400), (50, 401, 450), (400 // BUFFER_SHARE, 400, 400 + 400 // BUFFER_SHARE)],
+)
+def test_the_planner_ignores_only_a_small_buffer_of_an_oversized_shard(buffered_keys, split_keys, measured_keys):
+    replica = replica_with(400)
+    write(replica, range(400, 400 + buffered_keys))
+    measured = measure_for_planner(replica.machine, Partitioning.HASH, split_keys * ROW_BYTES)
+    assert measured[0] == measured_keys * ROW_BYTES
+    assert int.from_bytes(measured[1], "big") == pytest.approx(measured_keys // 2, abs=4)
 
 
 @pytest.mark.replaces_code

@@ -39,7 +39,7 @@ WORKLOADS = {
 def test_the_size_and_the_middle_are_close(workload):
     sample, stored = EMPTY_SAMPLE, {}
     for changes in WORKLOADS[workload](Random(1)):
-        estimated_bytes = sample.bytes_without(changes) + sum(len(k) + len(v) for k, v in changes.items() if v)
+        estimated_bytes = sample.bytes_without({}, changes) + sum(len(k) + len(v) for k, v in changes.items() if v)
         sample = sample.updated(changes)
         stored |= changes
         assert sample.size_bytes == estimated_bytes

@@ -18,11 +18,18 @@ HALF_SHARE_MIN: Final = 4
 
 Otherwise a shard with one huge tag would keep splitting off tiny shards.
 """
+BUFFER_SHARE: Final = 4
+"""The planner ignores the unflushed writes of an oversized shard up to 1 / ``BUFFER_SHARE`` of its flushed size.
+
+A shard that cannot be split is measured for every report, and sampling a full buffer would delay the main loop.
+"""
 
 
 def measure_for_planner(machine: ShardStateMachine, partitioning: Partitioning, split_bytes: int) -> tuple[int, bytes]:
     """Return a shard's size, and its middle. That is empty if the shard is too small, or its halves too uneven."""
-    sample = machine.sample()
+    sample = machine.reader.sample(machine.shard).part(machine.key_range)
+    if sample.size_bytes < max(split_bytes, BUFFER_SHARE * machine.buffer.size_bytes):
+        sample = machine.sample()
     middle, lower_bytes = _middle_of(sample, partitioning)
     smaller_bytes = min(lower_bytes, sample.size_bytes - lower_bytes)
     is_to_split = sample.size_bytes >= split_bytes and HALF_SHARE_MIN * smaller_bytes >= split_bytes
