@@ -16,7 +16,7 @@ from shardraft.errors import StorageError
 from shardraft.kv.commands import KEEP, PUT_EXPIRING, with_ttl
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
 from shardraft.storage.layout import INDEX_END, RENEWAL_PREFIX
-from shardraft.storage.state import block_sizes, indexing, merging, writing
+from shardraft.storage.state import block_sizes, indexing, writing
 from shardraft.storage.state.namespaces import FIRST_NAMESPACE
 from shardraft.storage.state.pages import HEADER, NUMBER, OVERFLOWS, ROW, TREE
 from shardraft.storage.state.reading import EXPIRIES, KEYS
@@ -208,21 +208,28 @@ def test_writes_merges_and_sweeps_do_not_hide_a_flipped_bit(disk_world, monkeypa
             count_failed_reads(host, answers, flip)
 
 
-@pytest.mark.parametrize("is_bulk", [False, True])
+@pytest.mark.parametrize("kind", [("row", "key"), ("row", "namespace"), ("separator",)], ids="-".join)
+@pytest.mark.sweep
 @pytest.mark.linux
-def test_a_new_key_next_to_a_corrupt_row_fails_its_merge_or_after_a_bulk_load_the_scrub(
-    disk_world, monkeypatch, is_bulk
-):
+def test_a_merge_of_new_keys_around_every_row_does_not_hide_a_flipped_bit(disk_world, monkeypatch, kind):
+    """New rows on both sides of a corrupt key would prove its true key absent, and misplaced ones would hide others."""
     host = filled_host(disk_world, monkeypatch, Partitioning.RANGE, 0)
-    monkeypatch.setattr(merging, "READ_BACK_COST_MAX", 0 if is_bulk else merging.READ_BACK_COST_MAX)
-    host.apply([put(b"c/%d" % number) for number in range(3)])
+    around = [key for name in NAMES for key in (name + b"!", name[:-1] + bytes([name[-1] - 1, 255]))]
+    host.apply([put(key, b"new") for key in around])
     host.flush()
-    with flipped(host.store, parts_of(host.store)["keys", "row", "record"][-1][0], 0):
-        steps = [host.store.state.merge_when_idle, host.store.state.scrub]
-        if is_bulk:
-            all(iter(steps.pop(0), False))
-        with pytest.raises(StorageError, match="the disk changed it"):
-            all(iter(steps[0], False))
+    original, answers, random, failed_merges = host.store, answers_of(host), Random(1), 0
+    for _ in range(10):
+        host.store = original
+        host.crash()
+        flip = kind, random.choice(random.choice(parts_of(host.store)["keys", *kind])), random.randrange(8)
+        with flipped(host.store, *flip[1:]):
+            try:
+                all(iter(host.store.state.merge_when_idle, False))
+            except StorageError:
+                failed_merges += 1
+            count_failed_reads(host, answers, flip)
+        disk_world.close(host.store)
+    assert failed_merges
 
 
 @pytest.mark.linux

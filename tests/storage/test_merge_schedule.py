@@ -37,8 +37,8 @@ class Load:
         self.store.save_shard_map(SHARD_MAP)
         self.store.recover()
         self.merged, self.runs_merged_max, self.runs_max = [], 0, 0
-        put_rows = digests.put_rows
-        monkeypatch.setattr(digests, "put_rows", lambda tree, rows: self.merged.extend(rows) or put_rows(tree, rows))
+        write_rows = digests.write_rows
+        monkeypatch.setattr(digests, "write_rows", lambda *given: self.merged.extend(given[-1]) or write_rows(*given))
 
     def begin_flush(self, kind):
         """Store a flush, and return the steps of its merging."""

@@ -64,7 +64,7 @@ def test_legacy_runs_are_merged_into_the_main_tree_in_several_transactions(
         put_rows(cursor, rows)
 
     monkeypatch.setattr(runs_module, "put_rows", counting)
-    monkeypatch.setattr(runs_module, "PUT_RECORDS_MAX", records_max)
+    monkeypatch.setattr(runs_module, "PART_ROWS_MAX", records_max)
     monkeypatch.setattr(runs_module, "PART_BYTES", part_bytes)
     table = make_runs(tmp_path, seed)
     environment = StateEnvironment(tmp_path, 1 << 30)
@@ -81,7 +81,7 @@ def test_legacy_runs_are_merged_into_the_main_tree_in_several_transactions(
 def test_an_interrupted_migration_restarts_and_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
-    monkeypatch.setattr(runs_module, "PUT_RECORDS_MAX", 7)
+    monkeypatch.setattr(runs_module, "PART_ROWS_MAX", 7)
     table = make_runs(tmp_path, 5)
     put_rows, left = runs_module.put_rows, [steps]
 

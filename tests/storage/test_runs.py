@@ -184,13 +184,13 @@ def test_a_large_flush_takes_many_transactions_and_becomes_visible_with_the_last
 def test_a_merge_step_is_limited_by_bytes(store: DiskStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_module, "TRANSACTION_BYTES_MAX", 64 << 10)
     merged = []
-    put_rows = digests.put_rows
+    write_rows = digests.write_rows
 
-    def counting(cursor: Any, rows: list[tuple[bytes, bytes]]) -> int:
+    def counting(cursor: Any, verifier: Any, rows: list[tuple[bytes, bytes]]) -> Any:
         merged.append(sum(len(record) for _, record in rows))
-        return put_rows(cursor, rows)
+        return write_rows(cursor, verifier, rows)
 
-    monkeypatch.setattr(digests, "put_rows", counting)
+    monkeypatch.setattr(digests, "write_rows", counting)
     for index in range(MERGED_RUNS):
         flush(store, state_at(1, index), {b"%d %d" % (index, n): Stored(1, b"v" * 30_000) for n in range(8)})
     assert merged

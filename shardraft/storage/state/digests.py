@@ -19,9 +19,9 @@ from shardraft.octets.functions import digest_rows
 from shardraft.octets.plain import DIGEST_OF_A_ROW
 from shardraft.storage.environment import CORRUPTION_ADVICE, Cursor, Environment, Transaction
 from shardraft.storage.layout import SHARD_KEY, Digests, NamespaceDigests
-from shardraft.storage.state.lookups import RowVerifier, TreeCursor, misdirected_lookup, read_back, replaced_rows
+from shardraft.storage.state.lookups import RowVerifier, write_rows
 from shardraft.storage.state.namespaces import AFTER_ALL_KEYS, namespace_end
-from shardraft.storage.state.runs import Row, put_rows
+from shardraft.storage.state.runs import Row
 
 STEP_ROWS_MAX: Final = 1024
 """The most rows that one ``read_rows`` call returns, which takes a few milliseconds. See also ``STEP_BYTES_MAX``."""
@@ -39,7 +39,6 @@ class DigestedTree:
     """
 
     def __init__(self, environment: Environment, name: bytes, digests: NamespaceDigests, verifier: RowVerifier) -> None:
-        self._environment = environment
         self.verifier = verifier
         self.name = name
         self.database = environment.database(name)
@@ -67,36 +66,19 @@ class DigestedTree:
                     if cursor.prev() if cursor.set_range(end) else cursor.last():
                         verifier.extend(lowest, cursor.key())
 
-    def put(self, transaction: Transaction, rows: Sequence[Row], *, is_bulk: bool = False) -> None:
-        """Write rows, in ascending order, and update the digests. An empty record deletes its key.
-
-        The transaction must not have modified these keys already, because their old checksums are read from the last
-        committed state.
-
-        A corrupt key can misdirect a write, which then leaves the old row behind, or hides others. So the rows of new
-        keys are read back, unless ``is_bulk``: that would add a quarter to the CPU time of a load.
-        """
-        entries = transaction.stat(self.database)["entries"]
-        written = put_rows(transaction.cursor(self.database), rows)
-        self._count(rows, 1)
-        replaced: list[Row] = []
-        if replaced_count := entries + written - transaction.stat(self.database)["entries"]:
-            with self._environment.reading(self.name) as before:  # A new transaction still sees the old records.
-                replaced = replaced_rows(before.cursor(), self.verifier, rows)
-            if len(replaced) != replaced_count:
-                raise misdirected_lookup(rows[0][0])
-            self._count(replaced, -1)
-        if not is_bulk:
-            tree, old = TreeCursor(transaction.cursor(self.database), self.verifier), dict(replaced)
-            read_back(tree, [row for row in rows if row[0] not in old])
+    def put(self, transaction: Transaction, rows: Sequence[Row]) -> None:
+        """Write rows, in ascending order, and update the digests. An empty record deletes its key."""
+        self._count(rows, 1)  # The extents must include the new rows, which are verified as neighbors.
+        self._count(write_rows(transaction.cursor(self.database), self.verifier, rows), -1)
 
     def fill(self, transaction: Transaction, rows: Sequence[Row]) -> None:
-        """Insert rows, in ascending order, and update the digests. None of their keys may exist yet."""
+        """Like ``put``, but append rows that sort after all keys: LMDB then fills pages instead of halving them."""
         cursor = transaction.cursor(self.database)
-        # If the rows sort after all existing keys, append them: LMDB then fills pages instead of leaving them half
-        # empty.
-        cursor.putmulti(rows, append=bool(rows) and (not cursor.last() or cursor.key() < rows[0][0]))
-        self._count(rows, 1)
+        if rows and (not cursor.last() or cursor.key() < rows[0][0]):
+            cursor.putmulti(rows, append=True)
+            self._count(rows, 1)
+        else:
+            self.put(transaction, rows)
 
     def delete(self, transaction: Transaction, start: bytes, end: bytes, rows_max: int) -> int:
         """Delete up to ``rows_max`` rows from the start of [``start``, ``end``). Returns the number deleted."""

@@ -29,6 +29,13 @@ Verifying a larger record costs as much as a dozen reads, so it is done once and
 """
 REMEMBERED_MAX: Final = 1024
 """The capacity of ``_remembered``, which is cleared when it is full."""
+NEIGHBOR_BYTES_MAX: Final = 4 << 20
+NEIGHBOR_EXCESS_BYTES: Final = 4 << 10
+"""``write_rows`` reads up to ``NEIGHBOR_BYTES_MAX`` of neighboring records, and for each row two more of its own size
+plus ``NEIGHBOR_EXCESS_BYTES``. Beyond that it checks only the order of the keys.
+
+A key can be verified only with its whole record, so small keys among large values would otherwise read gigabytes.
+"""
 _PREFIX_BYTES: Final[int] = SHARD_KEY.size
 _AFTER_ALL_KEYS: Final = bytes([255]) * 512
 """Sorts after every database key, because LMDB limits keys to 511 bytes."""
@@ -84,6 +91,8 @@ class TreeCursor:
         self._verifier = verifier
         self._key = self._record = b""
         """The current row. The record is empty if it is large, and was not read."""
+        self.bytes_left = 1 << 60
+        """How many more bytes of records a move may read in order to verify their keys."""
 
     def key(self) -> bytes:
         """Return the key of the current row, which is empty beyond either end of the tree."""
@@ -109,6 +118,21 @@ class TreeCursor:
         if self._key == db_key:
             raise misdirected_lookup(db_key)
         return previous_key, self._key or _AFTER_ALL_KEYS
+
+    def check_inserted(self, db_key: bytes, above: bytes, below: bytes) -> bytes:
+        """Verify the rows on both sides of ``db_key``, which the LMDB cursor has just inserted. Returns the next key.
+
+        The rows ``above`` and ``below`` are known to have been adjacent and intact.
+        """
+        self._key = db_key
+        if self._step(False):
+            self._move(True, False)
+            if self._key == above and db_key < below:
+                return below
+            self._cursor.next()
+            self._key = db_key
+        self._move(self._cursor.next(), True)
+        return self._key or _AFTER_ALL_KEYS
 
     def set_range(self, db_key: bytes) -> bool:
         """Move to the first row at or after ``db_key``. Returns whether there is such a row."""
@@ -210,9 +234,12 @@ class TreeCursor:
     def _load(self, is_found: bool) -> bytes:
         """Make the row at the LMDB cursor the current row, if there is one. Verifies it, and returns its key."""
         self._key = self._record = b""
-        if is_found:
+        if is_found and self.bytes_left <= 0:
+            self._key = bytes(self._cursor.key())
+        elif is_found:
             stored_key, record = self._cursor.item()
             self._key = key = bytes(stored_key)
+            self.bytes_left -= len(record)
             if len(record) <= CHECKED_BYTES_MAX:
                 self._record = bytes(record)
                 self._verifier.verify(key, self._record)
@@ -286,32 +313,29 @@ def absent_keys(
     return absent
 
 
-def replaced_rows(cursor: Any, verifier: RowVerifier, rows: Sequence[Row]) -> list[Row]:
-    """Return the keys and checksums of the stored rows that writing ``rows`` replaces or deletes.
+def write_rows(cursor: Any, verifier: RowVerifier, rows: Sequence[Row]) -> list[Row]:
+    """Write ascending rows; an empty record deletes its key. Returns the keys and checksums of the replaced rows.
 
-    The rows are verified, because one whose key has flipped into a written key would vanish even from the digests.
+    A corrupt key can misdirect a write, which then leaves the old row behind. And a new row next to a corrupt one would
+    hide it from the lookups of its true key. So the neighbors of each new row are verified. So is each replaced row,
+    because one whose key has flipped into a written key would vanish even from the digests.
     """
+    tree = TreeCursor(cursor, verifier)
+    tree.bytes_left = NEIGHBOR_BYTES_MAX
     replaced: list[Row] = []
-    get = cursor.get
-    for db_key, _ in rows:
-        record: bytes | None = get(db_key)
-        if record is not None:
-            verifier.check_checksum(db_key, record)
-            replaced.append((db_key, record[:4]))
-    return replaced
-
-
-def read_back(tree: TreeCursor, rows: Sequence[Row]) -> None:
-    """Verify that ``rows`` were just written or deleted between intact rows, so that nothing has misdirected that."""
-    absent_above = absent_below = b""
+    above = below = b""
     for db_key, record in rows:
-        if not record:
-            if not absent_above < db_key < absent_below:  # The rows on both sides may be large.
-                absent_above, absent_below = tree.check_absent(db_key)
-        elif tree.set_range(db_key) and tree.key() == db_key and tree.value() == record:
-            tree.next()
-        else:
-            raise misdirected_lookup(db_key)
+        tree.bytes_left += 2 * (len(record) + NEIGHBOR_EXCESS_BYTES)
+        old: bytes | None = cursor.replace(db_key, record) if record else cursor.pop(db_key)
+        if old is not None:
+            verifier.check_checksum(db_key, old)
+            replaced.append((db_key, old[:4]))
+        elif record:
+            below = tree.check_inserted(db_key, above, below)
+            above = db_key
+        elif db_key >= below:
+            above, below = tree.check_absent(db_key)
+    return replaced
 
 
 def misdirected_lookup(db_key: bytes) -> StorageError:
