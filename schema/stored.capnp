@@ -104,7 +104,7 @@ struct MachineState {
   #     the position of its record in `results` u64 | the count of numbers u64 | the numbers, u64 each
   past @26 :Data;
   # What the shard's last atomic writes have replaced (shardraft/kv/cuts/blocks.py). It is ignored unless it begins with
-  # `lastApplied`, and a snapshot has only these two numbers:
-  #     applied index u64 | index of the last atomic write u64
+  # `lastApplied`, and a snapshot has only these three numbers:
+  #     applied index u64 | index of the last atomic write u64 | an index above which no write is plain u64
   # From feature level 8, any number of blocks of writes may follow.
 }

@@ -64,7 +64,7 @@ def test_a_saved_past_keeps_its_writes_and_their_former_records():
     saved = bytes.fromhex(json.loads(Path(__file__).with_name("past-8.json").read_text())["past"])
     (block,) = decode_blocks(saved)
     (write,) = block.parts
-    assert (SAVED_HEAD.unpack_from(saved), block.floor, block.atomic_floor) == ((13, 12), 9, 8)
+    assert (SAVED_HEAD.unpack_from(saved), block.floor, block.atomic_floor) == ((13, 12, 11), 9, 8)
     assert (block.former_needs, write.lock_point) == ({b"": 6, b"m": 15}, ((b"", 10), (b"m", 20)))
     assert (write.index, write.revisions, write.entry_revision, write.transaction) == (12, (5, 7), 4, (1, 2560))
     assert write.keys == [b"a", b"b", b"c"]

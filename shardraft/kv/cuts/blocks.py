@@ -21,8 +21,11 @@ ELEMENT_BYTES: Final = 160
 
 The last includes the element's entry in ``Block.former_needs``.
 """
-SAVED_HEAD: Final = struct.Struct("<QQ")
-"""The start of a saved past: the applied index, and the index of the last atomic write. It is valid on its own."""
+SAVED_HEAD: Final = struct.Struct("<QQQ")
+"""The start of a saved past, which is valid on its own.
+
+It has the applied index, the index of the last atomic write, and an index above which no write is plain or unrecorded.
+"""
 _ABSENT: Final = b"a"
 _UNKNOWN: Final = b"u"
 """These replace a record in a saved past. A record is always longer."""

@@ -64,6 +64,8 @@ class Past:
         self._last_recorded = index
         self._unrecorded = index
         """No write above this index has gone unrecorded."""
+        self._last_plain: Index = 0
+        """The index of the last plain write that was recorded. A flush saves no such write."""
         self._flushed = index
         """The records that are ``MISSING`` in the writes up to this index can no longer be looked up."""
         self._kept_above = NO_LIMIT
@@ -72,7 +74,8 @@ class Past:
         """The oldest is first. Only the last may be empty."""
         # A forced recovery or a restore changes the index, and so invalidates what was saved.
         if saved and SAVED_HEAD.unpack_from(saved)[0] == index:
-            self.last_atomic, self._blocks = SAVED_HEAD.unpack_from(saved)[1], decode_blocks(saved)
+            _, self.last_atomic, self._unrecorded = SAVED_HEAD.unpack_from(saved)
+            self._blocks = decode_blocks(saved)
         self.size_bytes = sum([block.size_bytes for block in self._blocks])
         self._begin_block()
         self.pins: dict[int, Pin] = {}
@@ -107,7 +110,7 @@ class Past:
                 blocks.append(own)
                 self._grow(own.size_bytes)
         self.last_atomic, self._last_recorded = parent.last_atomic, parent._last_recorded
-        self._unrecorded = parent._unrecorded
+        self._unrecorded, self._last_plain = parent._unrecorded, parent._last_plain
         self._blocks = [*blocks, Block(self._last_recorded, self.last_atomic)]
         self.pins = {read: pin.copy() for read, pin in parent.pins.items()}
 
@@ -146,6 +149,8 @@ class Past:
         self._last_recorded = write.index
         if write.is_atomic:
             self.last_atomic = write.index
+        else:
+            self._last_plain = write.index
 
     def _blocks_above(self, index: Index) -> list[Block]:
         """Return the blocks that may have a write above ``index``."""
@@ -385,7 +390,7 @@ class Past:
         return self.saved_head(index) + encode_blocks(saved[::-1])
 
     def saved_head(self, index: Index) -> bytes:
-        head: bytes = SAVED_HEAD.pack(index, self.last_atomic)
+        head: bytes = SAVED_HEAD.pack(index, self.last_atomic, max(self._unrecorded, self._last_plain))
         return head
 
 
