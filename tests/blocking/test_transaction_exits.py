@@ -9,6 +9,7 @@ import threading
 import anyio
 import pytest
 
+from shardraft_router.blocking.signals import SIGNALS
 from tests.arguments.surface import resolved
 from tests.blocking.each_client import client as client
 from tests.blocking.each_client import on_each_client, transact
@@ -24,13 +25,23 @@ def throw(error):
     raise error
 
 
-def exit_in_a_signal_handler():
+def exit_in_a_signal_handler(is_deferred=False):
     def handler(*_):
         signal.signal(signal.SIGUSR1, before)  # Many handlers uninstall themselves first.
         sys.exit()
 
     before = signal.signal(signal.SIGUSR1, handler)
+    if is_deferred:  # As if the signal arrived during a read of the blocking client.
+        SIGNALS.hold()
     signal.raise_signal(signal.SIGUSR1)
+    SIGNALS.release()
+
+
+def exit_after_ctrl_c():
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        sys.exit(130)
 
 
 def stop_from_outside():
@@ -56,6 +67,8 @@ def stop_from_outside():
             id="group with Ctrl-C",
         ),
         pytest.param(exit_in_a_signal_handler, SystemExit, False, id="signal handler"),
+        pytest.param(lambda: exit_in_a_signal_handler(True), SystemExit, False, id="deferred signal handler"),
+        pytest.param(exit_after_ctrl_c, SystemExit, False, id="exit after Ctrl-C"),
         pytest.param(stop_from_outside, Stop, False, id="another thread"),
     ],
 )

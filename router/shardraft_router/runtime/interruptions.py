@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from itertools import pairwise
 from opcode import opmap
 from traceback import walk_tb
 from types import FrameType
@@ -20,20 +19,22 @@ def is_interruption(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return any(is_interruption(each) for each in error.exceptions)
     cancelled = getattr(sys.modules.get("trio"), "Cancelled", asyncio.CancelledError)
-    if isinstance(error, (KeyboardInterrupt, GeneratorExit, asyncio.CancelledError, cancelled)):
+    kinds = (KeyboardInterrupt, GeneratorExit, asyncio.CancelledError, cancelled)
+    if isinstance(error, kinds) or isinstance(error.__context__, kinds):  # Many programs answer Ctrl-C with an exit.
         return True
-    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    if any(_is_signal_handler(called, caller) for caller, called in pairwise(frames)):
+    if any(_is_signal_handler(frame) for frame, _ in walk_tb(error.__traceback__)):
         return True
     # gevent and task queues inject their time limits, which therefore do not start at a ``raise`` statement.
     return not (isinstance(error, SystemExit) or _starts_at_raise(error))
 
 
-def _is_signal_handler(called: FrameType, caller: FrameType) -> bool:
-    """A handler gets the interrupted frame as an argument. That identifies it even if it has uninstalled itself."""
-    return any(
-        each is caller for value in called.f_locals.values() for each in (value if type(value) is tuple else (value,))
-    )
+def _is_signal_handler(frame: FrameType) -> bool:
+    """A handler gets the interrupted frame as an argument. That identifies it even if it has uninstalled itself.
+
+    The interrupted frame need not be the handler's caller, because the blocking client defers signals.
+    """
+    values = [each for value in frame.f_locals.values() for each in (value if type(value) is tuple else (value,))]
+    return any(type(each) is FrameType for each in values)
 
 
 def _starts_at_raise(error: BaseException) -> bool:
