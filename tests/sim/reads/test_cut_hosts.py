@@ -80,8 +80,9 @@ def test_a_listing_drains_its_pins_while_its_consumer_pauses():
     keys = script.fill(150, bytes(1000))
     cursor = script.open(is_exact=True)
     rows = script.next_rows(cursor)
-    for start in range(30, len(keys), 10):
+    for start in 2 * list(range(30, len(keys), 10)):
         transfer(script, keys[start : start + 10])
         script.cluster.run(seconds=0.25)
+    assert len(cursor._renewals.drained) <= len(keys), "the router's memory grows with the writes"
     rows += script.rest(cursor)
     assert values_of([*rows, *cursor.early_rows.values()]) == dict.fromkeys(keys, bytes(1000))

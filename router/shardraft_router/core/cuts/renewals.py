@@ -30,8 +30,8 @@ class PinRenewals:
         self._cut = cut
         self._streams = streams
         self._drains = drains
-        self.drained: list[Row] = []
-        """Records from the pins, oldest first. An absent key has revision 0."""
+        self.drained: dict[bytes, Row] = {}
+        """The first record of each key from the pins. An absent key has revision 0."""
         self._numbers: ByName = {b"": 0}
         """For the routing keys from each of these on, the number of the last record that has been received."""
         self._timer: Call | None = None
@@ -83,7 +83,8 @@ class PinRenewals:
 
     def _absorb(self, reply: OrderedScanReply, parts: list[ScanPart]) -> bool:
         """Returns whether the reply has drained anything."""
-        self.drained += rows_in(reply)
+        for row in rows_in(reply):  # A host pins a drained key again at its next write.
+            self.drained.setdefault(row[0], row)
         numbers, starts = decode_drained(reply.cut), sorted(self._numbers)
         for part in parts:
             if part.start in numbers:

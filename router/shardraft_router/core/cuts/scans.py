@@ -343,7 +343,8 @@ class CutScan(MergingCursor):
         self._ready, self._held_back, self._cut.is_used = self._held_back, [], True
         renewals, early_rows = self._renewals, self.early_rows
         if renewals is not None and early_rows is not None:
-            drained, renewals.drained = renewals.drained, []
+            drained = list(renewals.drained.values())
+            renewals.drained.clear()
             for row in _with_user_keys(drained) if self._requests.by_routing_key else drained:
                 early_rows.setdefault(row[0], row if row[2] else None)
 
