@@ -15,8 +15,8 @@ from shardraft_router.core.cuts.context import CutReader
 from shardraft_router.core.scans.ordered_pages import HostPage
 
 FORGOTTEN: Final = (
-    "a replica lags, or a transaction has stayed half written, for longer than the hosts remember replaced values "
-    "(past_bytes_max)"
+    "a replica lags, or a transaction is half written, and the hosts do not remember all values that were replaced "
+    "since: they keep up to past_bytes_max, and those of plain writes only while a stream starts"
 )
 TOO_OLD: Final = "the last state without a half-written transaction is older than the read policy allows"
 PIN_LOST: Final = (
