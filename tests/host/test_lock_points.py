@@ -68,7 +68,8 @@ def test_every_part_has_the_index_of_every_hold(lost, changes_leader):
     written = parts(cluster)
     assert len(holds) == 3
     assert [written[shard][1] for shard in SHARDS] == [holds] * 3
-    assert [cluster.machine(shard).transactions.needs for shard in SHARDS] == [dict(holds)] * 3
+    assert [cluster.machine(shard).transactions.needs for shard in SHARDS] == [dict(holds), dict(holds), {}]
+    assert cluster.machine(3).past.size_bytes == 0
     assert not any(cluster.machine(shard).transactions.lock_points for shard in SHARDS)
     assert part_indexes(retried()) == {shard: written[shard][0] for shard in SHARDS}
 

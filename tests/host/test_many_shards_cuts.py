@@ -43,8 +43,6 @@ class Shards:
             else:
                 machine.apply_noop(machine.last_applied + 1, 1, 0, 0)
                 machine.write_part(batch_of(put(key)), transaction, lock_point)
-                table.add_lock_point(transaction, lock_point)
-                del table.lock_points[transaction]
 
     def transfer_at_random(self, count):
         random = Random(1)
