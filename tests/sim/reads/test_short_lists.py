@@ -2,6 +2,7 @@
 
 import pytest
 
+from shardraft.config import Limits
 from shardraft.requests import Consistency
 from shardraft.requests.cuts import COMPLETE, FIRST_ROUND, LATER_ROUND, ONE_PAGE
 from shardraft_router.core import RouterLimits
@@ -46,6 +47,16 @@ def test_only_the_host_that_has_more_than_its_share_is_asked_again(stages):
     script, keys = skewed_script()
     assert values_of(script.rest(open_list(script))) == dict.fromkeys(keys[:LIMIT], b"old")
     assert stages == [ONE_PAGE, ONE_PAGE, ONE_PAGE, LATER_ROUND]
+
+
+def test_a_page_that_takes_many_replies_reads_no_row_twice(stages):
+    script = CutScript(RouterLimits(), Limits(scan_entries_max=4))
+    keys = script.fill(LIMIT + 10)
+    options = ScanOptions(Consistency.LINEARIZABLE, LIMIT)
+    cursor = CutScan(script.core, script.core.shard_map, KEYS, options, page_bytes=1 << 20)
+    assert values_of(script.rest(cursor)) == dict.fromkeys(keys[:LIMIT], b"old")
+    assert stages.count(LATER_ROUND) > 3
+    assert FIRST_ROUND not in stages
 
 
 def test_the_further_rows_omit_a_transaction_that_follows_the_first_page(stages):

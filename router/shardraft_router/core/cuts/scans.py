@@ -139,7 +139,7 @@ class CutScan(MergingCursor):
         limit = self._options.limit
         return bool(limit and limit <= self._core.limits.page_entries_max and self._owns_cut and not self._cut.is_exact)
 
-    def _read_one_page(self) -> Generator[Call, None, bool]:
+    def _read_one_page(self) -> Generator[Call | None, None, bool]:
         """Try a cut of only the first page, which other transactions cannot delay. Returns whether it sufficed."""
         shard_map, keys = self._reader.shard_map or self._shard_map, self._wanted
         if shard_map.partitioning is Partitioning.RANGE:
@@ -156,7 +156,7 @@ class CutScan(MergingCursor):
         self._start_again()
         return False
 
-    def _complete_page(self, keys: KeyRange) -> Generator[Call, None, bool]:
+    def _complete_page(self, keys: KeyRange) -> Generator[Call | None, None, bool]:
         """Ask each host that has more than its share for further rows. Returns whether the cut sufficed for all rows.
 
         The cut was chosen without those rows, so they are read in another round, which must leave it unchanged.
@@ -167,7 +167,9 @@ class CutScan(MergingCursor):
                 return keys == self._wanted
             stream = next(each for each in streams.streams if self._is_awaited(each))
             if stream.endpoint in asked_again:
-                return False  # The values are large, and a long read needs pins.
+                if not self._page_bytes:
+                    return False  # The values are large, and a long read needs pins.
+                yield None
             asked_again.append(stream.endpoint)
             call = streams.request_page(stream, self._request(LATER_ROUND), self._page_limit(), self._deadline_us)
             if not call.done:
