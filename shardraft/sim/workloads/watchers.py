@@ -33,8 +33,11 @@ if TYPE_CHECKING:
 _COUNTER: Final = b"watched-count"
 _BATCH: Final = tuple([b"watched-{batch}%d" % number for number in range(7)])
 """Keys that are only written together, with equal values."""
-_SPREAD: Final = tuple([b"%s-%d-spread" % (prefix, n) for prefix in (b"watched", b"hot") for n in range(5)])
-"""Keys that transactions across shards write, delete or only check. Most watchers see only some of them."""
+_SPREAD: Final = tuple([b"%s-spread%d" % (prefix, 11 * n) for prefix in (b"watched", b"hot") for n in range(5)])
+"""Keys that transactions across shards write, delete or only check. Most watchers see only some of them.
+
+Similar keys tend to have nearby slots. These do not, so that they span any small number of shards.
+"""
 _WATCHED: Final = (
     KeyRange(),
     prefix_range(b"hot-"),

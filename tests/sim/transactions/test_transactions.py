@@ -34,8 +34,11 @@ def test_the_workload_runs_every_kind_of_operation():
 
 
 @pytest.mark.seeds
-def test_the_watchers_of_the_workload_check_transactions():
-    options = SimulationOptions(seed=1, shards=3, seconds=3.0, transactions=True, watchers=4, only_faults=())
+@pytest.mark.parametrize(("shards", "transactions"), [(3, True), (2, False), (3, False), (5, False)])
+def test_the_watchers_of_the_workload_check_transactions(shards, transactions):
+    options = SimulationOptions(
+        seed=1, shards=shards, seconds=3.0, transactions=transactions, watchers=4, only_faults=()
+    )
     assert simulate(options).checked["transactions_watched"] > 0
 
 
