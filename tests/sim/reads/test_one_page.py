@@ -59,6 +59,17 @@ def test_a_page_that_takes_many_replies_reads_no_row_twice(stages):
     assert FIRST_ROUND not in stages
 
 
+def test_a_short_page_passes_many_hidden_keys_in_growing_replies(stages):
+    script = CutScript(RouterLimits())
+    keys = [script.key(1, f"z{number}") for number in range(2)]
+    script.plain(*[put(key, b"old") for key in keys])
+    hidden = [script.key(1, f"{number:03}") for number in range(400)]
+    script.write_half(*[put(key, b"new") for key in [*hidden, script.key(2, "000")]])
+    cursor = CutScan(script.core, script.core.shard_map, KEYS, ScanOptions(Consistency.STALE, 2), page_bytes=1 << 20)
+    assert values_of(script.rest(cursor)) == dict.fromkeys(keys, b"old")
+    assert len(stages) < len(hidden) // 10
+
+
 def test_the_further_rows_omit_a_transaction_that_follows_the_first_page(stages):
     script, keys = skewed_script()
     cursor = open_list(script)

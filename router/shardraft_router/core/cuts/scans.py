@@ -177,6 +177,7 @@ class CutScan(MergingCursor):
             pages = streams.take_pages()
             if any(each.search is not None for each in streams.streams) or not self._cut.is_kept_by(pages[0][0]):
                 return False
+            self._pages += 1
             self._add_page(pages[0][0], pages[0][1])
         return True
 
