@@ -2,7 +2,6 @@
 
 import gc
 import threading
-import weakref
 
 import pytest
 
@@ -13,6 +12,8 @@ from shardraft_router.core.transactions.runs import TransactionRun
 from tests.arguments.surface import resolved
 from tests.blocking.each_client import client as client
 from tests.blocking.each_client import listed, on_each_client, transact
+from tests.router.finalizers import Cycle
+from tests.router.finalizers import no_automatic_collection as no_automatic_collection
 
 
 @pytest.fixture(scope="module")
@@ -136,21 +137,6 @@ def test_threads_that_read_through_a_local_store_lose_no_update(tmp_path):
         for thread in threads:
             thread.join()
         assert store.get("count") == b"30"
-
-
-class Cycle:
-    """An object that only the garbage collector frees, which then calls ``finalizer``."""
-
-    def __init__(self, finalizer):
-        self.itself = self
-        weakref.finalize(self, finalizer)
-
-
-@pytest.fixture
-def no_automatic_collection():
-    gc.disable()
-    yield
-    gc.enable()
 
 
 @pytest.mark.usefixtures("no_automatic_collection")

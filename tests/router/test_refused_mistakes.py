@@ -1,12 +1,15 @@
 """Mistakes in async code that would otherwise lose a write, hang, or end a task silently."""
 
 import asyncio
+import gc
 from contextlib import suppress
 
 import anyio
 import pytest
 
 from shardraft_router import LeaseLost, open_router
+from tests.router.finalizers import Cycle
+from tests.router.finalizers import no_automatic_collection as no_automatic_collection
 from tests.router.server import serving
 
 pytestmark = pytest.mark.anyio
@@ -80,6 +83,7 @@ async def test_an_unused_read_does_not_stop_a_transaction_that_only_reads(router
     (await router.transact(look)).close()
 
 
+@pytest.mark.usefixtures("no_automatic_collection")
 async def test_only_writes_during_the_function_are_refused_in_its_tasks(router):
     async def write():
         with pytest.raises(RuntimeError, match="inside the function"):
@@ -98,6 +102,78 @@ async def test_only_writes_during_the_function_are_refused_in_its_tasks(router):
             await router.transact(function)
         has_ended.set()
     assert await router.get("key") == b"after"
+
+
+async def delete_in_a_transaction(router):
+    async def function(transaction):
+        transaction.delete("scratch")
+
+    await router.transact(function)
+
+
+DELETIONS = {
+    "delete": lambda router: router.delete("scratch"),
+    "delete_many": lambda router: router.delete_many(["scratch"]),
+    "transact": delete_in_a_transaction,
+}
+
+
+@pytest.mark.usefixtures("no_automatic_collection")
+@pytest.mark.parametrize("name", DELETIONS)
+async def test_a_task_that_a_finalizer_starts_during_the_function_may_write(router, name):
+    async def clean_up():
+        has_started.set()
+        await DELETIONS[name](router)
+
+    async def function(transaction):
+        gc.collect(0)
+        await has_started.wait()
+        transaction.put("order", await transaction.get("stock"))
+
+    await router.put_many({"scratch": b"", "stock": b"1"})
+    has_started = anyio.Event()
+    async with anyio.create_task_group() as tasks:
+        Cycle(lambda: tasks.start_soon(clean_up))
+        await router.transact(function)
+    assert await router.get_many(["order", "scratch"]) == {b"order": b"1"}
+
+
+@pytest.mark.usefixtures("no_automatic_collection")
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_a_generator_that_is_collected_during_the_function_may_write(router):
+    async def cleaning_up():
+        try:
+            yield
+        finally:
+            has_started.set()
+            deletion.set_result(await router.delete("scratch"))
+
+    async def function(transaction):
+        gc.collect()
+        await has_started.wait()
+        transaction.put("order", b"")
+
+    await router.put("scratch", b"")
+    has_started, deletion, cycle = asyncio.Event(), asyncio.Future(), [cleaning_up()]
+    await anext(cycle[0])
+    cycle.append(cycle)
+    del cycle
+    await router.transact(function)
+    assert await deletion is not None
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("name", DELETIONS)
+async def test_a_collection_does_not_admit_a_write_that_the_function_waits_for(router, name):
+    async def function(transaction):
+        await transaction.get_many(["order", "stock"])
+        gc.collect(0)
+        await asyncio.create_task(DELETIONS[name](router))
+
+    await router.put("scratch", b"kept")
+    with pytest.raises(RuntimeError, match="a task that it started"):
+        await router.transact(function, timeout_seconds=3)
+    assert await router.get("scratch") == b"kept"
 
 
 async def test_a_task_cannot_wait_for_its_own_lock_but_its_child_can(router):

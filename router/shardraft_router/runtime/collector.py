@@ -32,3 +32,8 @@ def running_collection() -> object | None:
     """Return an object that identifies the collection that is running in this thread, or None if there is none."""
     phase, collection = _LAST_CALL.args
     return collection if phase == "start" and collection is getattr(_THREAD, "start", None) else None
+
+
+def last_collection() -> object:
+    """Return an object that is replaced whenever a collection starts or ends, in any thread."""
+    return _LAST_CALL.args
