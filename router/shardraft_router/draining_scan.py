@@ -23,8 +23,8 @@ EarlyRows: TypeAlias = dict[bytes, Row | None]
 class DrainingScan:
     """An unordered scan of any size. The first early row of a key replaces whatever else the scan returns for it.
 
-    With ``is_exact``, a watch can continue the scan, which then holds back no rows. It also keeps at most one page
-    of early rows, so it raises ``NotWhole`` if a slow consumer lets its pins overflow.
+    With ``is_exact``, a watch can continue the scan. With ``saves_memory``, it holds back no rows and keeps at most one
+    page of early rows, so it raises ``NotWhole`` if a slow consumer lets its pins overflow.
     """
 
     def __init__(
@@ -35,10 +35,11 @@ class DrainingScan:
         timeout_seconds: Duration | None = None,
         *,
         is_exact: bool = False,
+        saves_memory: bool = False,
     ) -> None:
         self._driver = router._driver
         self._keys = keys
-        self._options = ScanOptions(consistency_of(policy, router._core), ordered=False, drains_ahead=not is_exact)
+        self._options = ScanOptions(consistency_of(policy, router._core), ordered=False, drains_ahead=not saves_memory)
         self._timeout_seconds = timeout_seconds
         self._is_exact = is_exact
         self._early_rows: EarlyRows = {}
@@ -74,7 +75,7 @@ class DrainingScan:
             self._cursor = CutScan(
                 core, core.shard_map, self._keys, self._options, None, self._is_exact, self._early_rows
             )
-            self._cursor.holds_back = not self._is_exact
+            self._cursor.holds_back = self._options.drains_ahead
         await step(driver, self._cursor, deadline_us)
         early_rows = self._early_rows.copy()
         self._early_rows.clear()

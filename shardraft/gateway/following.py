@@ -28,7 +28,10 @@ HELD_BYTES_PER_EVENT_BYTE: Final = 2
 
 
 async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *, is_first: bool) -> str | None:
-    """Send ``reset`` and the current keys. Returns the token that resumes after them, or None for a HEAD request."""
+    """Send ``reset`` and the current keys.
+
+    Returns the token that resumes after them, ``LATER_LISTING`` if none can, or None for a HEAD request.
+    """
     policy = Stale() if is_first and request.arguments.get("policy") == "stale" else Bounded(0)
     listing = PagedListing(request.router, key, prefix, policy, request.arguments.get("timeout"))
     # During an outage the request waits here, and not in a slot, which a stale listing could use.
@@ -38,8 +41,8 @@ async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *
         return None
     event_id = FIRST_LISTING if is_first else LATER_LISTING
     new_listing = partial(WholeListing, request.router, listing.keys, policy, request.arguments.get("timeout"))
-    if key is None and request.arguments.get("whole", True) and await new_listing().is_supported():
-        return (await _send_whole(request, new_listing, event_id)).token(listing.cluster_id)
+    if key is None and request.arguments.get("whole", True) and await new_listing(True).is_supported():
+        return await _send_whole(request, new_listing, event_id, listing.cluster_id)
     has_begun = False
     while not listing.is_finished:
         events = await _read_events(request, listing, event_id, continues=has_begun)
@@ -54,14 +57,18 @@ async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *
     return listing.token
 
 
-async def _send_whole(request: HttpRequest, new_listing: Callable[[], WholeListing], event_id: str) -> WholeListing:
-    """Send a listing at a cut, and return it. One that lacks memory is dropped, and starts again once it has that.
+async def _send_whole(
+    request: HttpRequest, new_listing: Callable[[bool], WholeListing], event_id: str, cluster_id: bytes
+) -> str:
+    """Send a listing at a cut. One that lacks memory is dropped, and starts again once it has that.
 
-    A listing also starts again if it loses its pins, as it does if a slow caller leaves them undrained.
+    A listing also starts again if it loses its pins, as it does if a slow caller leaves them undrained. It is then no
+    longer exact, or a caller that is slower than the plain writes would never get a complete listing.
     """
     slots, held_bytes_max, reserved = request.backend.listings, request.backend.limits.held_bytes_max, 0
+    is_exact = True
     while True:
-        with closing(new_listing()) as listing:
+        with closing(new_listing(is_exact)) as listing:
             has_begun = False
             while not listing.is_finished:
                 await slots.acquire(request.timeout_seconds, has_begun)
@@ -70,6 +77,7 @@ async def _send_whole(request: HttpRequest, new_listing: Callable[[], WholeListi
                 except NotWhole:
                     if not has_begun:
                         raise
+                    is_exact = False
                     break
                 finally:
                     slots.release()
@@ -87,7 +95,7 @@ async def _send_whole(request: HttpRequest, new_listing: Callable[[], WholeListi
                     await request.write(events)
             else:
                 request.hold(0)
-                return listing
+                return listing.token(cluster_id) if is_exact else LATER_LISTING
         events = b""  # Waiting callers must hold no pages.
         request.hold(0)
         await wait_for_capacity(request, reserved)

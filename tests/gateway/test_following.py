@@ -6,6 +6,7 @@ import json
 import subprocess
 from contextlib import ExitStack
 from http.client import HTTPResponse
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -210,6 +211,42 @@ def test_a_listing_that_has_lost_its_pins_starts_again(
             next_event(stream)
         assert read_listing(stream)[0] == items
     assert not failures
+
+
+@pytest.mark.slow
+def test_a_caller_that_is_slower_than_plain_writes_gets_a_whole_listing(monkeypatch: pytest.MonkeyPatch) -> None:
+    keys, read, has_writer = [f"busy/{number:02}" for number in range(40)], WholeListing.read, True
+    accounts, transfers = [f"{key}/account" for key in keys], count(1)
+
+    async def read_slowly(listing: WholeListing) -> Any:
+        listed = await read(listing)
+        if has_writer and listed:
+            balance = b"%d" % next(transfers)
+            await gateway.router.batch([Put(key, balance) for key in accounts])
+            for _ in range(3):  # Replace far more than the past and the pins can keep.
+                await gateway.router.put_many(dict.fromkeys(keys, b"x" * 100_000))
+        return listed
+
+    monkeypatch.setattr(WholeListing, "read", read_slowly)
+    limits = {"past_bytes_max": 200_000, "pins_bytes_max": 200_000, "page_bytes_max": 500_000}
+    with testing.cluster(hosts=1, config={"limits": limits | {"value_bytes_max": 100_000}}) as own:
+        fill(own, dict.fromkeys(keys, "x" * 100_000) | dict.fromkeys(accounts, "0"))
+        gateway = Gateway(own.endpoints, timeout_seconds=60, takes_plain=True)
+        with served(gateway) as call, call.open("GET", following("busy/")) as stream:
+            copies: list[dict[str, str]] = []
+            while (event := next_event(stream))["event"] != "listed":
+                if event["event"] == "reset":
+                    copies.append({})
+                    assert len(copies) < 5
+                else:
+                    copies[-1][event["key"]] = event["value"]
+            has_writer = False
+            assert (event["id"], sorted(copies[-1])) == (LATER_LISTING, sorted(keys + accounts))
+            assert len({copies[-1][key] for key in accounts}) == 1
+            while (event := next_event(stream))["event"] != "listed" or event["id"] == LATER_LISTING:
+                assert event["id"] == LATER_LISTING
+            fill(own, {"busy/new": "1"})
+            assert next_event(stream)["key"] == "busy/new"
 
 
 @pytest.mark.slow

@@ -15,12 +15,17 @@ from shardraft_router.values import ReadPolicy
 
 
 class WholeListing:
-    """One listing, in no order. Call ``read`` until it ``is_finished``, and then ``close``."""
+    """One listing, in no order. Call ``read`` until it ``is_finished``, and then ``close``.
 
-    def __init__(self, router: Router, keys: KeyRange, policy: ReadPolicy, timeout_seconds: Duration | None) -> None:
+    Unless it ``is_exact``, it pins no plain writes, and so has no ``token``.
+    """
+
+    def __init__(
+        self, router: Router, keys: KeyRange, policy: ReadPolicy, timeout_seconds: Duration | None, is_exact: bool
+    ) -> None:
         self._core = router._core
         self._keys = keys
-        self._scan = DrainingScan(router, keys, policy, timeout_seconds, is_exact=True)
+        self._scan = DrainingScan(router, keys, policy, timeout_seconds, is_exact=is_exact, saves_memory=True)
         self._position = b""
         """The position of the last row in the scan's order."""
         self._early: set[bytes] = set()
