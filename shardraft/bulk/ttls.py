@@ -11,14 +11,14 @@ from shardraft.bulk.records import FileReading, Record, plain_name
 from shardraft.errors import InvalidArgument
 from shardraft.reporting import shown
 
-_TTL_NAME: Final = re.compile(r"ttl(?!e|ing)|time_?to_?live")
-"""Matches within a normalized name, such as ``ttl_ms`` or ``cachettl``, but not in words such as ``settled``."""
+_TTL_NAME: Final = re.compile(r"(?<!star)ttl(?!e|ing)|time_?to_?live")
+"""Matches within a normalized name, such as ``ttl_ms`` or ``cachettl``, but not in ``settled`` or ``starttls``."""
 _EXPIRY_NAME: Final = re.compile(r"expir(es?|y|ation)(_?(in|after))?(_?(m?s|secs?|seconds))?")
 """Such a field counts only if it holds a number. A date in it is ordinary data, such as the end of a contract."""
 _OTHER_UNIT: Final = re.compile(r"(ms|millis|milliseconds|mins?|minutes|hours|days)$")
 """Matches the end of a name whose field does not hold seconds, and so must not be passed to ``--ttl-field``."""
 _NUMBER: Final = re.compile(r"\d+(\.\d+)?")
-_NO_TTL: Final = re.compile(r"|none|null|false|(0|-1)(\.0+)?")
+_NO_TTL: Final = re.compile(r"|none|null|never|false|(0|-1)(\.0+)?")
 
 
 def with_checked_ttl(

@@ -70,6 +70,7 @@ def test_a_ttl_under_another_name_needs_an_option(router, shardraft, kind, name)
     "fields",
     [
         {"settled": 3, "bottles": 12, "throttling": 1},
+        {"starttls": 1, "ttl": "never"},
         {"ttl": "", "pttl": -1, "expiration": 0},
         {"expires": "2031-05-01", "expiry_year": 2031, "expired": 1},
         {"ttl": 300, "ttl_seconds": -1},
