@@ -16,16 +16,18 @@ from shardraft.errors import Compacted, InvalidArgument, ProtocolError, Snapshot
 from shardraft.host.transactions import messages
 from shardraft.host.transactions.messages import TryPrepare
 from shardraft.kv.commands import BatchResult
+from shardraft.kv.cuts.cut import Cut
 from shardraft.kv.ranges import RangeQuery, check_query, encode_query
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Resolve
 from shardraft.raft.membership import MembershipError, decode_membership
+from shardraft.requests import ChangesStatus, PollProgress, ShardChanges, cuts
 from shardraft.requests.placement import PushMapRequest
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.backup_file import MAGIC, read_backup
 from shardraft.storage.snapshots.files import add_to_digest, decode_manifest, encode_manifest
 from shardraft.wire import stored
-from shardraft.wire.client import decode_reply, decode_request, encode_request
+from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
 from shardraft.wire.compression import BlockDecoder, BlockEncoder
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import decode_hello, decode_hello_reply
@@ -38,6 +40,7 @@ from shardraft_router.core.watches import positions
 from shardraft_router.runtime.replica_cache import CacheFile
 from tests.rules import ROOT
 from tests.wire import samples
+from tests.wire.test_outlines import OUTLINES
 
 PART = struct.Struct("<IBI")
 BACKUP_LEAD_BYTES = len(MAGIC) + 4
@@ -54,7 +57,7 @@ class Target:
 
 def all_targets(directory):
     """Return the targets by name. Those that read files write them in ``directory``."""
-    return _frames() | _payloads() | _tokens() | _files(directory / "input")
+    return _frames() | _payloads() | _cuts() | _tokens() | _files(directory / "input")
 
 
 def _read(pattern):
@@ -90,6 +93,9 @@ def _frames():
     # Only frames with few messages reach the hand-written decoder.
     peer = [encode_peer_frame((each,)) for each in (*samples.PEER_MESSAGES, *samples.TRANSACTION_MESSAGES)]
     link = [encode_link_frame((each,)) for each in samples.LINK_MESSAGES]
+    # Streamed pages have a hand-written decoder too.
+    pages = [ShardChanges(ChangesStatus.CURRENT, False, 9, 12, [b"k"], [b"v"], [11], outline=each) for each in OUTLINES]
+    streamed = [encode_reply(PollProgress(1, 0, (1,), page=page)) for page in pages]
     return {
         "stream": Target(split, [frame * 2 for frame in _golden("request")], ProtocolError),
         "compressed stream": Target(decompress, list(map(compress, link)), ProtocolError),
@@ -100,6 +106,7 @@ def _frames():
         "hello reply": Target(decode_hello_reply, _golden("hello_reply"), ProtocolError),
         "request": Target(decode_request, _golden("request") + _all_kinds(load("client").Request), ProtocolError),
         "reply": Target(decode_reply, _golden("reply") + _all_kinds(load("client").Reply), ProtocolError),
+        "streamed page": Target(decode_reply, streamed, ProtocolError),
         "large shard map": Target(decode_request, [encode_request(PushMapRequest(1, LARGE_MAP))], ProtocolError),
         "peer frame": Target(decode_peer_frame, _golden("peer_frame") + peer, ProtocolError),
         "link frame": Target(decode_link_frame, _golden("link_frame") + link, ProtocolError),
@@ -147,11 +154,43 @@ def _payloads():
     return targets
 
 
+def _cuts():
+    """Frames carry these as opaque bytes, so the targets of frames do not reach their decoders."""
+    cut, by_name = Cut(), {b"": 3, b"n": 2**40}
+    cut.limit(b"", b"n", 7)
+    cut.limit(b"n", b"", 9)
+    cut.add_hold(b"n", (2, 257), 5)
+    requests = [cuts.CutRequest(stage, 1, cut, True) for stage in (cuts.ONE_PAGE, cuts.FIXED)]
+    requests[-1].drained = by_name
+    report = cuts.CutReport(cut)
+    report.needs = report.minimums = report.revisions = by_name
+    report.parts = [(b"n", 11, 12)]
+    drained = cuts.encode_drained(by_name)
+    return {
+        "cut request": Target(cuts.decode_cut_request, list(map(cuts.encode_cut_request, requests)), ValueError),
+        "cut report": Target(cuts.decode_cut_report, [cuts.encode_cut_report(report)], ValueError),
+        "drained records": Target(cuts.decode_drained, [drained], ValueError),
+        "needs of a read": Target(
+            lambda data: cuts.decode_needs(cuts.decode_read_indexes(data)[3], 0),
+            [cuts.encode_read_needs(1, 2, 3, drained)],
+            ValueError,
+        ),
+    }
+
+
 def _tokens():
     cluster = samples.CLUSTER + bytes(range(16))
-    watch = positions.encode_token(cluster, KEYS, positions.position_of([(KEYS, 7)], 1))
+    position = positions.position_of([(KEYS, 7)], 1)
+    watch = positions.encode_token(cluster, KEYS, position)
+    in_group = positions.encode_progress(cluster, KEYS, positions.Progress(position, ((KEYS, 9, 10),), ((KEYS, 8, 8),)))
+
+    def resume(text):
+        progress = positions.decode_progress(text, cluster, KEYS)
+        return positions.progress_after(progress.position, progress.parts + progress.rest)
+
     return {
         **_token("watch token", lambda text: positions.decode_token(text, cluster, KEYS).lowest(KEYS), watch, 1),
+        **_token("watch token with runs", resume, in_group, 1),
         **_token(
             "cursor", lambda text: cursors.after_cursor(text, KEYS, False), cursors.cursor_after(b"key", False), 1
         ),
