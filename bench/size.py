@@ -126,7 +126,7 @@ class Site:
         self.router = cleanup.enter_context(open_router(self.endpoint, timeout_seconds=60))
         self.start_host()
         self.router.admin.switch_planner(on=False)
-        self.router.admin.reshape(on=False)  # Otherwise the host scans its large shards, to decide about splits.
+        self.router.admin.reshape(on=False)  # Otherwise the host splits its large shards.
 
     def start(self, kind: str, host: int, *options: str) -> None:
         arguments = [kind, f"--id={host}", f"--data-dir={self.directory / str(host)}", *options]

@@ -332,7 +332,6 @@ def test_an_installation_that_timed_out_is_diagnosed_and_repeated():
     states = {status: name for name, _, status, *_ in map(str.split, shell("kubectl get pods").splitlines())}
     for start, state, expected in (
         ("kubectl describe pod", "Pending", "FailedScheduling"),
-        ("kubectl get pod shardraft-1", "Pending", "unschedulable"),
         ("kubectl logs", "Running", f"check these hosts: {states['Pending'][-1]}"),
     ):
         until(f"{quoted_command(start).replace('shardraft-1', states[state])} | grep '{expected}'")

@@ -34,6 +34,7 @@ log_bytes_max = 262144
 host_log_cache_bytes_max = 524288
 history_bytes_max = 65536
 host_history_bytes_max = 262144
+past_bytes_max = 65536
 write_buffer_bytes_max = 524288
 flush_age_ms_max = 5000
 session_timeout_ms = 61000
