@@ -9,7 +9,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from shardraft.cli.main import LISTED, POSIX_MODULES, run
+from shardraft.cli.main import COMMANDS, POSIX_MODULES, run
 from shardraft_router import Unavailable, blocking, open_router
 
 ARGUMENTS = {
@@ -34,7 +34,7 @@ ARGUMENTS = {
 """The commands that need arguments. Those that would change the cluster name a host or shard that does not exist."""
 
 
-@pytest.mark.parametrize("name", [name for name, (module, _) in LISTED.items() if module not in POSIX_MODULES])
+@pytest.mark.parametrize("name", [name for name, (module, _) in COMMANDS.items() if module not in POSIX_MODULES])
 def check_no_command_raises(name, router, capfd):
     router.add("counter")
     assert run([name, *ARGUMENTS.get(name, "").split()]) in (0, 1, 2)
