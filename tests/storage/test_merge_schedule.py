@@ -107,6 +107,20 @@ def test_the_first_flush_after_a_restart_frees_the_spare_runs(load, disk_world, 
     assert load.store.disk_usage().has_spare_runs
 
 
+@pytest.mark.parametrize("then", [SMALL, (2, 20_000)], ids=["many rows", "large values"])
+def test_flushes_that_share_a_small_run_do_not_restart_a_merge(load, disk_world, then):
+    """Otherwise the first write or split after a restart would read much of the uncached state."""
+    for _ in range(RUNS_MAX - SPARE_RUNS - 2):
+        load.begin_flush(SMALL)
+    load.store = disk_world.crash(load.store)
+    load.store.recover()
+    load.flush([(0, 0), (1, 10), (2, 10), (0, 0)])
+    assert not load.runs_merged_max
+    assert len(load.store.state.run_sizes) == RUNS_MAX - SPARE_RUNS - 1
+    load.flush([then])
+    assert load.runs_merged_max
+
+
 def test_other_work_may_end_a_merge_between_the_steps_of_a_flush(load):
     load.flush([SMALL] * (MERGED_RUNS - 1))
     steps = load.begin_flush(SMALL)
