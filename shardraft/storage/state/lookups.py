@@ -205,7 +205,7 @@ class TreeCursor:
         if key and left_key:
             if (key <= left_key) if is_forward else (key >= left_key):
                 raise misdirected_lookup(key)
-            if key[:_PREFIX_BYTES] != left_key[:_PREFIX_BYTES]:
+            if not key.startswith(left_key[:_PREFIX_BYTES]):
                 self._check_order(key, is_forward)
         return is_found
 
@@ -237,11 +237,14 @@ class TreeCursor:
         if is_found and self.bytes_left <= 0:
             self._key = bytes(self._cursor.key())
         elif is_found:
-            stored_key, record = self._cursor.item()
-            self._key = key = bytes(stored_key)
+            # A merge does this twice for each new key, and ``bytes`` is slow even if it has nothing to copy.
+            row: tuple[Any, Any] = self._cursor.item()
+            stored_key, record = row
+            key = stored_key if isinstance(stored_key, bytes) else bytes(stored_key)
+            self._key = key
             self.bytes_left -= len(record)
             if len(record) <= CHECKED_BYTES_MAX:
-                self._record = bytes(record)
+                self._record = record if isinstance(record, bytes) else bytes(record)
                 self._verifier.verify(key, self._record)
             elif (known := (key, bytes(record[:HEADER_BYTES]))) not in _remembered:
                 self._verifier.verify(key, bytes(record))
