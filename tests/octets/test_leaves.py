@@ -35,13 +35,21 @@ def rows_of(records: Records) -> list[tuple[bytes, bytes]]:
     return [(PREFIX + key, record or b"") for key, record in sorted(records.items(), key=lambda item: item[0])]
 
 
-@given(st.lists(KEYS, unique=True))
+@given(st.lists(KEYS))
+@example([b"a", b"", b"a\0", b"", b"a"] * 60)
 @example([number.to_bytes(9, "big") for number in range(2000, 0, -7)])
 @example([b"same begin" + bytes(number) for number in range(20, 0, -1)])
 def test_sort_places_returns_the_indexes_in_key_order(keys: list[bytes]) -> None:
     for octets in BOTH:
         indexes = memoryview(octets.sort_places(tuple(keys))).cast("I")
-        assert [keys[index] for index in indexes] == sorted(keys)
+        assert list(indexes) == sorted(range(len(keys)), key=keys.__getitem__)
+
+
+def test_sort_places_refuses_a_key_beyond_its_limit() -> None:
+    for octets in BOTH:
+        assert len(octets.sort_places((bytes(plain.SORTED_KEY_BYTES_MAX),) * 2)) == 8
+        with pytest.raises(OverflowError):
+            octets.sort_places((bytes(plain.SORTED_KEY_BYTES_MAX + 1),))
 
 
 @pytest.mark.heavy
