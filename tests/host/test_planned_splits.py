@@ -10,7 +10,7 @@ import pytest
 
 from shardraft.config import HostConfig, Limits, PlannerConfig
 from shardraft.host.events import DiskSpace
-from shardraft.host.splits.measuring import HALF_SHARE_MIN
+from shardraft.host.splits.measuring import HALF_SHARE_MIN, MEASURED_KEYS_MAX
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_ttl
 from shardraft.kv.records import HEADER_BYTES
 from shardraft.kv.splits import CANCEL, SplitStep, encode_split_step
@@ -118,6 +118,18 @@ def test_a_large_shard_is_split_until_all_parts_are_small_enough(partitioning):
     assert all(shard.together_ms for shard in planned.shards())
     planned.cluster.now_us += 1000 * PlannerConfig().split_cooldown_ms
     assert not any(report.together_ms for reply in planned.host_reports() for report in reply.replicas)
+
+
+@pytest.mark.heavy
+def test_many_oversized_shards_are_measured_in_turns():
+    planned, keys = Planned(Partitioning.HASH, shards=4, split_bytes=100 * ROW_BYTES), names(3 * MEASURED_KEYS_MAX // 2)
+    planned.put(keys)  # Three of the four exact samples reach the limit.
+    by_size = sorted(planned.shards(), key=lambda shard: shard.size_bytes)
+    assert [bool(shard.middle) for shard in by_size] == [False, True, True, True]
+    assert all(shard.middle and shard.measured_bytes == shard.size_bytes for shard in planned.shards())
+    planned.put(names(100, b"more"))
+    assert sum(shard.measured_bytes == shard.size_bytes for shard in planned.shards()) == 3
+    assert all(shard.measured_bytes == shard.size_bytes for shard in planned.shards())
 
 
 def test_nothing_is_measured_or_split_while_reshaping_is_off():

@@ -12,6 +12,7 @@ from shardraft.requests.splits import MeasureReply, MeasureRequest
 from shardraft.shards.boundaries import MiddleFinder, middle_slot, slots_in
 from shardraft.shards.keyspace import KeyRange, Partitioning
 from shardraft.shards.shard_map import ShardMap
+from shardraft.types import ShardId
 
 HALF_SHARE_MIN: Final = 4
 """Each half of a split must have at least ``split_bytes / HALF_SHARE_MIN`` bytes.
@@ -21,8 +22,10 @@ Otherwise a shard with one huge tag would keep splitting off tiny shards.
 BUFFER_SHARE: Final = 4
 """The planner ignores the unflushed writes of an oversized shard up to 1 / ``BUFFER_SHARE`` of its flushed size.
 
-A shard that cannot be split is measured for every report, and sampling a full buffer would delay the main loop.
+A shard that cannot be split is measured again and again, and sampling a full buffer would delay the main loop.
 """
+MEASURED_KEYS_MAX: Final = 4096
+"""A report measures no further shard after this many sampled keys, which take about 5 ms."""
 
 
 def measure_for_planner(machine: ShardStateMachine, partitioning: Partitioning, split_bytes: int) -> tuple[int, bytes]:
@@ -34,6 +37,31 @@ def measure_for_planner(machine: ShardStateMachine, partitioning: Partitioning, 
     smaller_bytes = min(lower_bytes, sample.size_bytes - lower_bytes)
     is_to_split = sample.size_bytes >= split_bytes and HALF_SHARE_MIN * smaller_bytes >= split_bytes
     return sample.size_bytes, middle if is_to_split else b""
+
+
+class OversizedShards:
+    """Measures the shards that may be due for a split. If there are many, they take turns."""
+
+    def __init__(self, split_bytes: int) -> None:
+        self._split_bytes = split_bytes
+        self._results: dict[tuple[ShardId, bytes], tuple[int, bytes]] = {}
+        """The result of ``measure_for_planner`` by the shard and the end of its range, oldest first."""
+
+    def measure(self, machines: list[ShardStateMachine], partitioning: Partitioning) -> None:
+        """Measure some of ``machines``, first those without a result, in their order. Forget all other shards."""
+        due = {(machine.shard, machine.key_range.end): machine for machine in machines}
+        results = self._results = {name: result for name, result in self._results.items() if name in due}
+        keys = 0
+        for name in [name for name in due if name not in results] + list(results):
+            machine = due[name]
+            results.pop(name, None)
+            results[name] = measure_for_planner(machine, partitioning, self._split_bytes)
+            keys += len(machine.reader.sample(machine.shard).weights)
+            if keys >= MEASURED_KEYS_MAX:
+                break
+
+    def result_of(self, machine: ShardStateMachine) -> tuple[int, bytes]:
+        return self._results.get((machine.shard, machine.key_range.end), (0, b""))
 
 
 def _middle_of(sample: Sample, partitioning: Partitioning) -> tuple[bytes, int]:
