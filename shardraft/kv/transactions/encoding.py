@@ -52,6 +52,10 @@ class Writer:
             self._u32(len(string))
         self._pieces.extend(strings)
 
+    def encoded(self, fields: bytes) -> None:
+        """Write the result of another ``Writer``."""
+        self._pieces.append(fields)
+
     def batch(self, batch: Batch) -> None:
         self._pieces.append(_BATCH.pack(batch.session, batch.sequence, batch.answered_below, batch.opens_session))
         self.strings([batch.kinds, *batch.keys, *batch.values])
@@ -108,6 +112,17 @@ class Reader:
             start = self._advance(self._u32_at(lengths_start + 4 * position))
             strings.append(self._encoded[start : self._offset])
         return strings
+
+    def encoded_pairs(self, count_min: int) -> bytes:
+        """Read strings and as many numbers without decoding them. Reads nothing if there are under ``count_min``."""
+        start = self._advance(4)
+        count = self._u32_at(start)
+        if count < count_min:
+            self._offset = start
+            return b""
+        lengths_start = self._advance(4 * count)
+        self._advance(sum(struct.unpack_from(f"<{count}I", self._encoded, lengths_start)) + 4 + 8 * count)
+        return self._encoded[start : self._offset]
 
     def batch(self) -> Batch:
         session, sequence, answered_below, opens = _BATCH.unpack_from(self._encoded, self._advance(_BATCH.size))
