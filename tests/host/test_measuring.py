@@ -122,6 +122,15 @@ def test_a_hash_shard_with_a_coarse_sample_is_divided_at_its_middle_slot(monkeyp
     assert measure(cluster).boundary == key(256, b"")
 
 
+@pytest.mark.replaces_code
+@pytest.mark.parametrize(("lower_keys", "slot"), [(40, 256), (41, 32)])
+def test_a_hash_shard_keeps_its_middle_slot_if_chance_explains_its_sample(monkeypatch, lower_keys, slot):
+    cluster, slots = cluster_with([], shards=2), [*range(lower_keys), *range(300, 364 - lower_keys)]
+    sample = Sample({key(each): 4096 for each in slots}, 64 * 4096, 4096)
+    monkeypatch.setattr(cluster.leader_of(1).store, "sample", lambda shard: sample)
+    assert measure(cluster).boundary == key(slot, b"")
+
+
 def test_an_empty_hash_shard_is_divided_at_its_middle_slot():
     assert measure(cluster_with([], shards=2)).boundary == key(256, b"")
 

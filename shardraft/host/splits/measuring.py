@@ -71,6 +71,15 @@ def _middle_of(sample: Sample, partitioning: Partitioning) -> tuple[bytes, int]:
     return finder.middle()
 
 
+def _may_halve(boundary: bytes, sample: Sample) -> bool:
+    """Returns whether the halves differ by at most two standard errors of the sample.
+
+    Hashed keys usually spread evenly, so the middle slot is then a better boundary than the middle of a thin sample.
+    """
+    difference = sample.size_bytes - 2 * sum([weight for key, weight in sample.weights.items() if key < boundary])
+    return difference * difference <= 4 * sample.size_bytes * sample.unit_bytes
+
+
 class Measuring:
     """Answers ``MeasureRequest``."""
 
@@ -90,9 +99,9 @@ class Measuring:
             return
         assert shard_map is not None, "a host with replicas must have a shard map"
         sample, key_range = voter.machine.sample(), voter.machine.key_range
-        middle, _ = _middle_of(sample, shard_map.partitioning)
-        if not middle and (not sample.weights or sample.is_coarse) and shard_map.partitioning is Partitioning.HASH:
-            middle = middle_slot(key_range, shard_map.slots)
+        middle = middle_slot(key_range, shard_map.slots) if shard_map.partitioning is Partitioning.HASH else b""
+        if not middle or not _may_halve(middle, sample):
+            middle, _ = _middle_of(sample, shard_map.partitioning)
         if middle:
             reply = MeasureReply(request.request_id, sample.size_bytes, len(sample.weights), middle)
             self._pending.answer(pending, reply)
