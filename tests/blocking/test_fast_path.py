@@ -631,6 +631,31 @@ def test_a_value_above_the_limit_takes_the_ordinary_path(rig: Rig) -> None:
     assert steps == []
 
 
+@pytest.mark.parametrize("name", ["get", "read"])
+def test_a_read_in_the_function_of_a_transaction_is_fast_and_is_checked(rig: Rig, name: str) -> None:
+    attempts: list[bool] = []
+
+    def is_fast() -> bool:
+        rig.fast_path._contended_calls, completed = 0, rig.fast_path.calls_completed
+        getattr(rig.router, name)("{tag}key")
+        return rig.fast_path.calls_completed > completed
+
+    def function(transaction: Any) -> None:
+        attempts.append(is_fast())
+        if len(attempts) == 1:
+            rig.ordinary.add("{tag}key")
+        transaction.put("{tag}key", b"0")
+
+    def has_fast_first_attempt() -> bool:
+        attempts.clear()
+        rig.warm_up("get", "{tag}")
+        rig.router.transact(function)
+        assert len(attempts) == 2
+        return attempts[0]
+
+    eventually(has_fast_first_attempt)
+
+
 def test_the_fast_path_stays_closed_after_contention_and_while_nobody_uses_it(rig: Rig) -> None:
     assert strike(Case(rig, Random(SEED)), "get", Case.handler_calls, "after a poll")
     completed = rig.fast_path.calls_completed
