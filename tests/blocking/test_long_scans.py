@@ -66,6 +66,12 @@ def test_pins_are_renewed_between_calls_until_the_scan_ends(router, monkeypatch,
     eventually(lambda: renewals[0]._is_closed and router._find()[0]._background is None)
 
 
+def test_each_page_postpones_the_background_thread(router):
+    driver = router._find()[0]
+    due_times = {due_us for _ in router.scan(prefix="long/") for due_us in driver._needed_us.values()}
+    assert len(due_times) > 1
+
+
 def overflow_pins(router):
     router.batch([Put(key, b"new") for key in KEYS[-8:]])
 
