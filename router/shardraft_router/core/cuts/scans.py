@@ -141,20 +141,32 @@ class CutScan(MergingCursor):
 
     def _read_one_page(self) -> Generator[Call | None, None, bool]:
         """Try a cut of only the first page, which other transactions cannot delay. Returns whether it sufficed."""
-        shard_map, keys = self._reader.shard_map or self._shard_map, self._wanted
-        if shard_map.partitioning is Partitioning.RANGE:
-            keys = keys.overlap(shard_map.shards_over(keys)[-1 if self._reverse else 0].key_range)
-        page = self._first_round(ONE_PAGE, keys, self._deadline_us)
-        yield page
-        self._check(page)
-        if not self._cut.add_round(page.replies, not self._is_linearizable()) and self._cut.is_fixed:
-            for reply in page.replies:
-                self._add_page(reply, keys)
-            if (yield from self._complete_page(keys)):
-                self._finish()
-                return True
-        self._start_again()
+        shard_count = 1
+        while shard_count:
+            keys = self._keys_of_first_shards(shard_count)
+            page = self._first_round(ONE_PAGE, keys, self._deadline_us)
+            yield page
+            self._check(page)
+            needs_more_shards = False
+            if not self._cut.add_round(page.replies, not self._is_linearizable()) and self._cut.is_fixed:
+                for reply in page.replies:
+                    self._add_page(reply, keys)
+                if (yield from self._complete_page(keys)):
+                    self._finish()
+                    return True
+                needs_more_shards = keys != self._wanted and not self._streams.streams
+            self._start_again()
+            shard_count = 2 * shard_count if needs_more_shards else 0
         return False
+
+    def _keys_of_first_shards(self, count: int) -> KeyRange:
+        """With range partitioning, a page must not depend on shards far beyond its rows, which may be down."""
+        shard_map, wanted = self._reader.shard_map or self._shard_map, self._wanted
+        if shard_map.partitioning is not Partitioning.RANGE:
+            return wanted
+        shards = shard_map.shards_over(wanted)
+        first = shards[-count:] if self._reverse else shards[:count]
+        return wanted.overlap(KeyRange(first[0].key_range.start, first[-1].key_range.end))
 
     def _complete_page(self, keys: KeyRange) -> Generator[Call | None, None, bool]:
         """Ask each host that has more than its share for further rows. Returns whether the cut sufficed for all rows.
