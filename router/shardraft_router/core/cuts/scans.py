@@ -263,9 +263,12 @@ class CutScan(MergingCursor):
             middle = reply.keys[len(reply.keys) // 2] if reply.keys and self._owns_cut else b""
             self._streams.streams.append(PinnedStream(page.endpoint, page.spans, unread, middle))
 
+    def _ranges_to_merge(self) -> list[KeyRange]:
+        return [stream.unread for stream in self._streams.streams]
+
     def _merge_pages(self) -> bool:
         """Hold back the rows that all streams have covered. Returns whether the scan has reached one of its limits."""
-        self._merge([stream.unread for stream in self._streams.streams])
+        self._merge(self._ranges_to_merge())
         rows, self._ready = self._ready, []
         if self._requests.by_routing_key:
             rows = _with_user_keys(rows)
