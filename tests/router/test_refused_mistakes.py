@@ -176,6 +176,23 @@ async def test_a_collection_does_not_admit_a_write_that_the_function_waits_for(r
     assert await router.get("scratch") == b"kept"
 
 
+@pytest.mark.usefixtures("no_automatic_collection")
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_a_waiting_write_is_refused_with_the_other_writes_of_its_function(router):
+    async def function(transaction):
+        gc.collect(0)
+        tasks.append(asyncio.create_task(router.put("first", b"")))
+        await asyncio.sleep(0)
+        await router.put("second", b"")
+
+    tasks = []
+    with pytest.raises(RuntimeError, match="a task that it started"):
+        await router.transact(function)
+    with pytest.raises(RuntimeError, match="a task that it started"):
+        await tasks[0]
+    assert await router.get_many(["first", "second"]) == {}
+
+
 async def test_a_task_cannot_wait_for_its_own_lock_but_its_child_can(router):
     async def take():
         async with router.lock("job", ttl_seconds=600):
