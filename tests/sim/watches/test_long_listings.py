@@ -3,7 +3,7 @@
 import pytest
 
 from shardraft.config import HostConfig, Limits
-from shardraft.kv.commands import DELETE
+from shardraft.kv.commands import ANY_REVISION, DELETE, PUT
 from shardraft.requests import Consistency
 from shardraft.sim.network import LinkQuality
 from shardraft_router.core import RouterLimits
@@ -54,6 +54,19 @@ def test_a_listing_has_a_limited_number_of_pages_in_flight():
     scene.cluster.run_until(is_loaded)
     assert replica.store.values.keys() == set(keys)
     assert PAGE_ENTRIES * (1 + LISTING_STREAMS_MAX) in steps
+
+
+def test_a_listing_on_a_narrow_link_transfers_no_page_twice():
+    scene, client, keys = scene_with([3 * PAGE_ENTRIES] * LISTING_STREAMS_MAX)
+    cluster, writer, value, bytes_per_second = scene.cluster, scene.cluster.client(), bytes(1000), 5000
+    writes = [(PUT, key, value, ANY_REVISION) for key in keys]
+    call = writer.track(writer.core.write_atomic(writes, writer.clock.now_us() + 50_000_000))
+    writer.pump()
+    cluster.wait(call)
+    cluster.world.network.bandwidths[client.node] = bytes_per_second
+    replica = begin_load(client, b"w/")
+    cluster.run(seconds=1.25 * len(keys) * len(value) / bytes_per_second)
+    assert replica.store.values == dict.fromkeys(keys, value)
 
 
 def test_writes_to_a_shard_that_has_been_read_do_not_overflow_the_pins_of_the_others():

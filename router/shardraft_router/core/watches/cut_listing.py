@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shardraft.errors import ShardraftError
+from shardraft.requests.cuts import CutRequest
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core.calls import detached
@@ -38,6 +39,11 @@ class ParallelScan(CutScan):
         super().__init__(core, shard_map, wanted, ScanOptions(policy, ordered=False), is_exact=True)
         self._ended: list[PinnedStream] = []
         """The streams whose pins still cover their last page, each reduced to one key of that page."""
+        self._requested_us = 0
+
+    def _request(self, stage: int) -> CutRequest:
+        self._requested_us = self._reader.cuts.tasks.now_us
+        return super()._request(stage)
 
     def _add_page(self, page: HostPage, keys: KeyRange) -> None:
         super()._add_page(page, keys)
@@ -49,7 +55,10 @@ class ParallelScan(CutScan):
 
     def _divide(self, stream: PinnedStream) -> list[PinnedStream]:
         spans = [KeyRange(part.start, part.end) for part in self._streams.parts_of(stream)]
-        count = min(len(spans), max(1, LISTING_STREAMS_MAX // len(self._cut.homes)))
+        # On a narrow link the pages queue behind each other, and the last must still arrive before it counts as lost.
+        round_us = max(1, self._reader.cuts.tasks.now_us - self._requested_us)
+        pages_in_time = 1000 * self._core.limits.unanswered_ms_max // round_us
+        count = max(1, min(len(spans), LISTING_STREAMS_MAX // len(self._cut.homes), pages_in_time))
         groups = [list[KeyRange]() for _ in range(count)]
         for position, span in enumerate(spans):
             groups[position * count // len(spans)].append(span)
