@@ -2,10 +2,12 @@
 
 import pytest
 
+from shardraft.kv.commands import Stored
 from shardraft.kv.sample import RESOLUTION_MAX
+from shardraft.octets.plain import row_at_byte
 from shardraft.shards.keyspace import KeyRange
-from shardraft.storage.state import digests, sampling
-from shardraft.storage.state.sampling import RESOLUTION_MIN
+from shardraft.storage.state import digests, sampling, writing
+from shardraft.storage.state.sampling import RESOLUTION_MIN, RUN_UNIT_BYTES_MIN
 from tests.contracts.store_samples import sizes_of, table
 from tests.contracts.store_world import flush, state_at
 from tests.storage.test_digests import started_store
@@ -27,6 +29,38 @@ def test_the_pages_of_small_and_large_rows_give_the_size_and_the_middle(disk_wor
     assert sample.size_bytes == pytest.approx(sum(sizes.values()), rel=0.01)
     lower_bytes = sum(size for key, size in sizes.items() if key < b"a06020")
     assert sample.part(KeyRange(b"", b"a06020")).size_bytes == pytest.approx(lower_bytes, rel=0.15)
+
+
+def test_a_start_samples_the_live_rows_of_runs(disk_world, monkeypatch):
+    monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 0)
+    store, items = started_store(disk_world), table(range(6_000))
+    flush(store, state_at(1, 0, 0), items)
+    idle(store)
+    flush(store, state_at(2, 0, 0), neighbor := {b"z": Stored(1, bytes(100))}, 2)
+    mixed = table(range(4_000, 9_000), 10) | table(range(4_000, 9_000, 20), 2_000) | table(range(3), 100_000)
+    for number, changes in enumerate([mixed, dict.fromkeys(table(range(1, 9_000, 2))), table(range(0, 9_000, 3))], 3):
+        flush(store, state_at(1, 0, 0), changes, number)
+        items = items | changes
+    store, sizes = disk_world.reopen(store), sizes_of({key: stored for key, stored in items.items() if stored})
+    assert len(store.state.run_sizes) == 4
+    assert store.sample(2).weights == sizes_of(neighbor)
+    assert store.sample(1).weights.keys() < sizes.keys()
+    for within in KeyRange(), KeyRange(b"", b"a04000"), KeyRange(b"a04000", b""):
+        expected_bytes = sum(size for key, size in sizes.items() if within.holds(key))
+        assert store.sample(1).part(within).size_bytes == pytest.approx(expected_bytes, rel=0.15)
+
+
+def test_a_start_reads_one_row_of_a_run_for_each_unit(disk_world, monkeypatch):
+    monkeypatch.setattr(sampling, "HOST_RESOLUTION", 1)
+    monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 0)
+    store, items, read = started_store(disk_world), table(range(8_000)), []
+    flush(store, state_at(1, 0, 0), items)
+    monkeypatch.setattr(sampling, "row_at_byte", lambda *given: read.append(given) or row_at_byte(*given))
+    monkeypatch.setattr(sampling, "rows_of_run", lambda run, start: iter(()))
+    sample = disk_world.reopen(store).sample(1)
+    assert RESOLUTION_MIN <= len(read) <= RESOLUTION_MIN + 1
+    assert sample.unit_bytes > RUN_UNIT_BYTES_MIN
+    assert sample.size_bytes == pytest.approx(sum(sizes_of(items).values()), rel=0.01)
 
 
 @pytest.fixture

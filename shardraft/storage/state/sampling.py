@@ -1,7 +1,7 @@
 """Maintains the sample of each shard's flushed keys (``kv.sample``).
 
 Samples are not stored, so they cannot disagree with rows that another version has written. The check at startup reads
-every leaf of the main tree anyway, and the runs are then added like flushes.
+every leaf of the main tree anyway, and rows of the runs are then read at random positions.
 """
 
 from __future__ import annotations
@@ -10,24 +10,29 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice, takewhile
+from random import Random
 from typing import Final
 
 from shardraft.kv.records import Record
 from shardraft.kv.sample import EMPTY_SAMPLE, RESOLUTION_MAX, UNIT_BYTES_MAX, Grouping, Sample
 from shardraft.kv.state_machine import MachineImage, MachineState
 from shardraft.octets.functions import crc32
-from shardraft.storage.environment import META
+from shardraft.octets.plain import row_at_byte
+from shardraft.storage.environment import META, Transaction
 from shardraft.storage.layout import SHARD_KEY
 from shardraft.storage.state.digests import read_rows
 from shardraft.storage.state.namespaces import KeyNamespace
 from shardraft.storage.state.pages import HEADER, ROW
 from shardraft.storage.state.reading import KEYS, MACHINES, StateReader
 from shardraft.storage.state.runs import RUNS_MAX, Row, rows_of_run
+from shardraft.storage.state.seals import RunCursor, SealedRun
 from shardraft.types import ShardId
 
 HOST_RESOLUTION: Final = 16_384
 RESOLUTION_MIN: Final = 64
 """The shards of a host share ``HOST_RESOLUTION``, which bounds the memory of their samples. Each gets at least this."""
+RUN_UNIT_BYTES_MIN: Final = 256
+"""A start reads all rows that a shard has in runs, if they take at most this much for each unit of its resolution."""
 _ROW_OVERHEAD_BYTES: Final = ROW.size + SHARD_KEY.size
 
 
@@ -83,6 +88,30 @@ def _random_key_in(page: bytes) -> bytes:
     return _row_at(page, offsets[bisect_right(offsets, upper + crc32(page) % (len(page) - upper)) - 1])[0]
 
 
+def _leaves_within(run: SealedRun, namespace: KeyNamespace) -> tuple[int, int]:
+    """Return the range of the positions of the leaves whose last row is in ``namespace``."""
+    return bisect_left(run.keys, namespace.start), bisect_left(run.keys, namespace.end)
+
+
+def _sample_run(transaction: Transaction, run: SealedRun, namespace: KeyNamespace, unit_bytes: int) -> dict[bytes, int]:
+    """Return weights by database key, from the row at a random byte of each unit of a run. It reads no other leaves."""
+    first, end = _leaves_within(run, namespace)
+    if end < len(run.keys) and end not in run.large:
+        end += 1  # The next leaf may begin with rows of this namespace.
+    cursor, random = RunCursor(run, transaction.cursor(run.database)), Random(run.digest[1] + first)
+    weights: dict[bytes, int] = {}
+    for start in range(run.offsets[first], run.offsets[end], unit_bytes):
+        size_bytes = min(unit_bytes, run.offsets[end] - start)
+        at = start + int(random.random() * size_bytes)
+        position = bisect_right(run.offsets, at) - 1
+        cursor.set_range(run.keys[position])
+        db_key, record_bytes, row_bytes = row_at_byte(cursor.value(), at - run.offsets[position])
+        if record_bytes and namespace.start <= db_key < namespace.end:
+            share = (len(db_key) - SHARD_KEY.size + record_bytes) / row_bytes
+            weights[db_key] = weights.get(db_key, 0) + max(1, round(share * size_bytes))
+    return weights
+
+
 class Samples:
     """The samples of all shards of a state. Any thread may call ``of``, and only the state thread the other methods."""
 
@@ -96,14 +125,33 @@ class Samples:
         self._rebuilding: Iterator[bool] = iter(())
         for shard, namespace in self._namespaces.items():
             list(islice(self._rebuild(shard), 2))  # This completes a small shard. ``refine`` does the others.
-            self._add_runs(shard, namespace)
+            with state.reading(META) as transaction:
+                self._samples[shard] = self._with_runs(transaction, self.of(shard), namespace)
 
-    def _add_runs(self, shard: ShardId, namespace: KeyNamespace) -> None:
-        with self._state.prefetcher.bulk_read(), self._state.reading(META) as transaction:
-            for run in reversed(self._state.run_cursors(transaction, range(RUNS_MAX))):
-                rows = rows_of_run(run, namespace.start)
-                changes = _changes_of(takewhile(lambda row: row[0] < namespace.end, rows))
-                self._samples[shard] = self.updated(self.of(shard), changes)
+    def _with_runs(self, transaction: Transaction, sample: Sample, namespace: KeyNamespace) -> Sample:
+        """Add the runs to a shard's sample of the main tree. The work depends on the resolution, not on their rows."""
+        newer, resolution, run_bytes = self._state.visible_runs, self._resolution(), 0
+        for run in newer.runs:
+            first, end = _leaves_within(run, namespace)
+            run_bytes += run.offsets[end] - run.offsets[first]
+        if run_bytes <= RUN_UNIT_BYTES_MIN * resolution:  # This keeps the sample of a small shard exact.
+            for cursor in reversed(self._state.run_cursors(transaction, range(RUNS_MAX))):
+                rows = takewhile(lambda row: row[0] < namespace.end, rows_of_run(cursor, namespace.start))
+                sample = self.updated(sample, _changes_of(rows))
+            return sample
+        unit_bytes = min(UNIT_BYTES_MAX, (sample.size_bytes + run_bytes) // resolution)
+        weights = {
+            key: weight
+            for key, weight in sample.weights.items()
+            if newer.find(transaction, namespace.prefix + key) is None
+        }
+        for run in reversed(newer.runs):
+            newer = newer.without(run.number)
+            for db_key, weight in _sample_run(transaction, run, namespace, unit_bytes).items():
+                if newer.find(transaction, db_key) is None:
+                    weights[db_key[SHARD_KEY.size :]] = weight
+        # ``updated`` regroups a sample that has too many keys.
+        return self.updated(Sample(weights, sum(weights.values()), max(sample.unit_bytes, unit_bytes)), {})
 
     def of(self, shard: ShardId) -> Sample:
         """See ``host.ports.Store.sample``."""
@@ -111,8 +159,10 @@ class Samples:
 
     def updated(self, sample: Sample, changes: Mapping[bytes, Record | None]) -> Sample:
         """Return ``sample`` after ``changes``, with the resolution that this host can afford."""
-        resolution = min(RESOLUTION_MAX, max(RESOLUTION_MIN, HOST_RESOLUTION // max(1, len(self._state.namespaces))))
-        return sample.updated(changes if isinstance(changes, dict) else dict(changes), resolution)
+        return sample.updated(changes if isinstance(changes, dict) else dict(changes), self._resolution())
+
+    def _resolution(self) -> int:
+        return min(RESOLUTION_MAX, max(RESOLUTION_MIN, HOST_RESOLUTION // max(1, len(self._state.namespaces))))
 
     def flushed(self, images: Iterable[MachineImage]) -> None:
         for image in images:

@@ -39,6 +39,8 @@ class SealedRun:
         self.keys: list[bytes] = []
         self._seals: array[int] = array("I", [0])
         """The CRC-32 of the keys and leaves before each position."""
+        self.offsets: array[int] = array("Q", [0])
+        """The size of the leaves before each position, from which a start samples rows."""
         self.large: set[int] = set()
         """The positions of the large leaves."""
 
@@ -59,6 +61,7 @@ class SealedRun:
                 if len(leaf) >= LARGE_LEAF_BYTES_MIN:
                     self.large.add(len(self.keys))
             self.keys.append(key)
+            self.offsets.append(self.offsets[-1] + len(leaf))
             self._seals.append(crc32(leaf, crc32(key, self._seals[-1])))
         return b"".join(hashes)
 
