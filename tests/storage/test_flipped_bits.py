@@ -7,22 +7,26 @@ import struct
 from collections import defaultdict
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import count
+from itertools import count, product
 from random import Random
 
 import pytest
 
 from shardraft.errors import StorageError
-from shardraft.kv.commands import KEEP, PUT_EXPIRING, with_ttl
+from shardraft.kv.commands import KEEP, PUT_EXPIRING, Stored, with_ttl
+from shardraft.kv.records import encode_record
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
 from shardraft.storage.layout import INDEX_END, RENEWAL_PREFIX
 from shardraft.storage.state import block_sizes, indexing, writing
+from shardraft.storage.state.lookups import GAP_ROWS_MIN, write_rows
 from shardraft.storage.state.namespaces import FIRST_NAMESPACE
 from shardraft.storage.state.pages import HEADER, NUMBER, OVERFLOWS, ROW, TREE
 from shardraft.storage.state.reading import EXPIRIES, KEYS
 from shardraft.storage.state.runs import RUN_NAMES
 from tests.contracts.store_walks import WalkedHost
+from tests.contracts.store_world import flush, state_at
 from tests.kv.replica import Op, delete, put
+from tests.storage.test_digests import started_store
 
 NAMES = [b"%s/%d" % (folder, number) for folder in (b"a", b"b") for number in range(14)]
 PARTITIONINGS = pytest.mark.parametrize("partitioning", [Partitioning.HASH, Partitioning.RANGE], ids=["hash", "range"])
@@ -75,7 +79,8 @@ def parts_of(store):
     with store.state.lmdb.begin() as transaction:
         for name in (KEYS, EXPIRIES, *[RUN_NAMES[run] for run in store.state._runs]):
             _, depth, _, root = TREE.unpack(transaction.get(name))
-            visit(name.decode().rstrip("0123456789"), depth, root * page_bytes)
+            if depth:
+                visit(name.decode().rstrip("0123456789"), depth, root * page_bytes)
     return parts
 
 
@@ -230,6 +235,30 @@ def test_a_merge_of_new_keys_around_every_row_does_not_hide_a_flipped_bit(disk_w
             count_failed_reads(host, answers, flip)
         disk_world.close(host.store)
     assert failed_merges
+
+
+@pytest.mark.linux
+def test_a_flipped_separator_misplaces_none_of_many_adjacent_new_rows(disk_world):
+    """Some flips move a separator into a gap, so that it misdirects every new row there except the first."""
+    store, keys = started_store(disk_world), [bytes([number, number]) for number in range(16)]
+    flush(store, state_at(1, 0, 0), dict.fromkeys(keys, Stored(1, bytes(1500))))
+    all(iter(store.merge_when_idle, False))
+    state, failed_writes = store.state, 0
+    prefix, tree = state.namespaces[1].prefix, state._key_tree
+    tree.verifier.extend(prefix + keys[0], prefix + b"\xff")
+    for separator, bit, key in product(parts_of(store)["keys", "separator"], range(4), keys):
+        new_keys = [key + b"!", *[bytes([key[0], 255, number]) for number in range(GAP_ROWS_MIN)]]
+        rows = [(prefix + new_key, encode_record(new_key, Stored(1, b"new"))) for new_key in new_keys]
+        with flipped(store, separator[len(prefix)], bit), state.lmdb.begin(tree.database, write=True) as transaction:
+            try:
+                write_rows(transaction.cursor(), tree.verifier, rows)
+            except StorageError:
+                failed_writes += 1
+            else:
+                stored = [db_key.removeprefix(prefix) for db_key, _ in transaction.cursor() if db_key >= INDEX_END]
+                assert stored == sorted(keys + new_keys)
+            transaction.abort()
+    assert failed_writes
 
 
 @pytest.mark.linux

@@ -10,6 +10,7 @@ This module is compiled, because its code runs for every key.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from shardraft.errors import StorageError
@@ -36,6 +37,8 @@ plus ``NEIGHBOR_EXCESS_BYTES``. Beyond that it checks only the order of the keys
 
 A key can be verified only with its whole record, so small keys among large values would otherwise read gigabytes.
 """
+GAP_ROWS_MIN: Final = 4
+"""``write_rows`` inserts at least this many adjacent new rows together. Fewer are faster one by one."""
 _PREFIX_BYTES: Final[int] = SHARD_KEY.size
 _AFTER_ALL_KEYS: Final = bytes([255]) * 512
 """Sorts after every database key, because LMDB limits keys to 511 bytes."""
@@ -327,18 +330,43 @@ def write_rows(cursor: Any, verifier: RowVerifier, rows: Sequence[Row]) -> list[
     tree.bytes_left = NEIGHBOR_BYTES_MAX
     replaced: list[Row] = []
     above = below = b""
-    for db_key, record in rows:
+    written = 0
+    for position, (db_key, record) in enumerate(rows):
         tree.bytes_left += 2 * (len(record) + NEIGHBOR_EXCESS_BYTES)
+        if position < written:
+            continue
         old: bytes | None = cursor.replace(db_key, record) if record else cursor.pop(db_key)
         if old is not None:
             verifier.check_checksum(db_key, old)
             replaced.append((db_key, old[:4]))
         elif record:
             below = tree.check_inserted(db_key, above, below)
-            above = db_key
+            written = _fill_gap(cursor, rows, position, below)
+            above = rows[written - 1][0]
         elif db_key >= below:
             above, below = tree.check_absent(db_key)
     return replaced
+
+
+def _fill_gap(cursor: Any, rows: Sequence[Row], inserted: int, below: bytes) -> int:
+    """Insert the rows that belong between ``rows[inserted]`` and its verified neighbor ``below``, if they are many.
+
+    Returns the position of the first row that remains to be written.
+    """
+    start = inserted + 1
+    end = start
+    while end < len(rows) and below > rows[end][0] > rows[end - 1][0] and rows[end][1]:
+        end += 1
+    if end - start < GAP_ROWS_MIN:
+        return start
+    cursor.putmulti(rows[start:end])
+    # A corrupt separator key can misdirect any of these rows, so read their keys back.
+    expected = [row[0] for row in rows[inserted:end]]
+    if below != _AFTER_ALL_KEYS:
+        expected.append(below)
+    if not cursor.set_key(expected[0]) or list(islice(cursor.iternext(values=False), len(expected))) != expected:
+        raise misdirected_lookup(expected[0])
+    return end
 
 
 def misdirected_lookup(db_key: bytes) -> StorageError:
