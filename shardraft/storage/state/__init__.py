@@ -35,6 +35,7 @@ all of its state except its keys and expiry rows. ``storage.layout`` has the for
 - ``pages``: the structural check of all LMDB pages at startup.
 - ``residency``: estimates whether the page cache has the rows of many keys, and those of recent lookups.
 - ``prefetching``: requests the pages of uncached lookups, and of bulk reads if the state exceeds the memory.
+- ``tree_page``: searches one LMDB page, for ``prefetching``.
 - ``sampling``: maintains the sample of each shard's keys, from which sizes and split boundaries come.
 - ``scrubbing``: the daily check of all rows.
 
