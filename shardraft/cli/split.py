@@ -40,8 +40,8 @@ def split_command(shard: ShardId, key: str | None, is_base64: bool, as_json: boo
     With --at the command is safe to repeat. Without it, a repeated command splits the shard again, unless the first
     split is still unfinished. Splits must be allowed: see shardraft reshape.
 
-    The old shard keeps its id and the lower part of its range. Without --at, the leader estimates the middle from a
-    sample of the shard's keys.
+    The old shard keeps its id and the lower part of its range. Without --at, the leader finds the middle. For a
+    shard of 32 MiB or more, it estimates the middle from a sample of the keys.
 
     A split waits while the shard's replicas are being moved, while a backup runs, and possibly while the leader's disk
     is nearly full. It is refused if the cluster has 1,024 shards. A change of the shard's voters waits until the split

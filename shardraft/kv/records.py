@@ -52,6 +52,11 @@ def expiring_columns(values: Sequence[bytes], first_revision: Revision, expires_
     return [expiry + value[TTL_BYTES:] for value in values], first_revision | _EXPIRES
 
 
+def row_bytes(key: bytes, stored: Stored) -> int:
+    """Return the size of ``key`` and its record, which is what a shard's size counts."""
+    return len(key) + HEADER_BYTES + len(stored.value) + (_EXPIRY.size if isinstance(stored, Expiring) else 0)
+
+
 def revision_in(record: Record) -> Revision:
     """Return the revision in a record that this process has encoded or verified."""
     revision: Revision = _HEADER.unpack_from(record)[1]

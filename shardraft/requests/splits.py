@@ -47,7 +47,8 @@ class SplitReply(AdminReply):
 class MeasureRequest(AdminRequest):
     """Request a shard's size and best split boundary from its leader. ``InvalidArgument`` if it cannot be split.
 
-    A host of 0.11.0 reads the whole shard. It continues after ``timeout_ms``, and a repeated request waits for it.
+    The leader may scan a small shard, and a host of 0.11.0 scans any shard. The scan continues after ``timeout_ms``,
+    and a repeated request waits for it.
     """
 
     shard: ShardId
@@ -56,7 +57,7 @@ class MeasureRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class MeasureReply(AdminReply):
-    """``boundary`` is the routing key that divides the shard's data most evenly. ``keys`` counts the sampled keys."""
+    """``boundary`` is the routing key that divides the shard's data most evenly. ``keys`` were sampled or scanned."""
 
     size_bytes: int
     keys: int

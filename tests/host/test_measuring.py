@@ -1,18 +1,28 @@
-"""Measuring a shard's size, and finding a split boundary in the middle of its sample."""
+"""Measuring a shard's size, and finding a split boundary in the middle of its sample or of its rows."""
 
 from __future__ import annotations
+
+from random import Random
 
 import pytest
 
 from shardraft.errors import InvalidArgument, NotLeader
-from shardraft.host.splits.measuring import BUFFER_SHARE, measure_for_planner
+from shardraft.host.splits.measuring import (
+    BUFFER_SHARE,
+    SCANNED_BYTES_MAX,
+    STEP_BYTES_MAX,
+    STEP_KEYS_MAX,
+    measure_for_planner,
+)
 from shardraft.kv.buffer import OVERLAP_KEYS_MAX
+from shardraft.kv.commands import DELETE, PUT
 from shardraft.kv.records import HEADER_BYTES
 from shardraft.kv.sample import EMPTY_SAMPLE, RESOLUTION_MAX, Sample
 from shardraft.requests.splits import MeasureRequest
 from shardraft.shards.boundaries import CANDIDATES_MAX, MiddleFinder, boundary_between
 from shardraft.shards.keyspace import Partitioning
 from tests.host.cluster import Cluster, put_batch, write_request
+from tests.host.test_planned_splits import BOTH, Planned, names
 from tests.kv.replica import Replica, batch_of, delete, put
 
 
@@ -116,7 +126,7 @@ def test_the_planner_ignores_only_a_small_buffer_of_an_oversized_shard(buffered_
 
 
 @pytest.mark.replaces_code
-def test_a_hash_shard_with_a_coarse_sample_is_divided_at_its_middle_slot(monkeypatch):
+def test_an_emptied_hash_shard_with_a_coarse_sample_is_divided_at_its_middle_slot(monkeypatch):
     cluster = cluster_with([], shards=2)
     monkeypatch.setattr(cluster.leader_of(1).store, "sample", lambda shard: Sample({key(3): 4096}, 4096, 4096))
     assert measure(cluster).boundary == key(256, b"")
@@ -124,11 +134,84 @@ def test_a_hash_shard_with_a_coarse_sample_is_divided_at_its_middle_slot(monkeyp
 
 @pytest.mark.replaces_code
 @pytest.mark.parametrize(("lower_keys", "slot"), [(40, 256), (41, 32)])
-def test_a_hash_shard_keeps_its_middle_slot_if_chance_explains_its_sample(monkeypatch, lower_keys, slot):
+def test_a_large_hash_shard_keeps_its_middle_slot_if_chance_explains_its_sample(monkeypatch, lower_keys, slot):
     cluster, slots = cluster_with([], shards=2), [*range(lower_keys), *range(300, 364 - lower_keys)]
-    sample = Sample({key(each): 4096 for each in slots}, 64 * 4096, 4096)
+    unit_bytes = SCANNED_BYTES_MAX // 64
+    sample = Sample({key(each): unit_bytes for each in slots}, SCANNED_BYTES_MAX, unit_bytes)
     monkeypatch.setattr(cluster.leader_of(1).store, "sample", lambda shard: sample)
     assert measure(cluster).boundary == key(slot, b"")
+
+
+@pytest.mark.heavy
+def test_repeated_splits_of_a_small_shard_give_even_parts():
+    planned, keys = Planned(), names(8 * RESOLUTION_MAX)
+    shuffled = Random(1).sample(keys, len(keys))
+    planned.put(shuffled[::2])
+    planned.put(shuffled[1::2])
+    while len(keys) > 32:
+        reply = measure(planned.cluster)
+        lower = [each for each in keys if each < reply.boundary]
+        assert len(lower) == pytest.approx(len(keys) / 2, rel=0.01)
+        planned.record_split(reply.boundary)
+        planned.coordinate(3)
+        planned.cluster.leader_of(1).replies.clear()
+        keys = lower
+
+
+@BOTH
+@pytest.mark.parametrize("kept", [2, 100])
+def test_a_shard_is_halved_after_nearly_all_its_keys_were_deleted(partitioning, kept):
+    planned = Planned(partitioning)
+    keys = [key(number // 4, b"%d" % number) for number in range(4096)]
+    planned.write(PUT, keys)
+    planned.cluster.run(0.3)
+    remaining = keys[-4 * kept :: 4]
+    planned.write(DELETE, sorted({*keys} - {*remaining}))
+    boundary = measure(planned.cluster).boundary
+    assert sum(each < boundary for each in remaining) == kept // 2
+
+
+def scanning(keys, value=b""):
+    """Return a ``Planned`` whose leader has done the first step of scanning ``keys`` for request 7."""
+    planned = Planned()
+    for first in range(0, len(keys), 500):
+        planned.write(PUT, keys[first : first + 500], value)
+    planned.cluster.run(0.3)
+    assert planned.send_request(planned.cluster.leader_of(1), MeasureRequest(7, 1, 5000)) is None
+    return planned
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("value_bytes", [0, 2048])
+def test_a_step_of_a_scan_is_limited_even_after_a_stall_and_a_second_request_joins_the_scan(value_bytes):
+    cluster = scanning(names(3 * STEP_KEYS_MAX), bytes(value_bytes)).cluster
+    leader = cluster.leader_of(1)
+    scan = leader.host.measuring._scans[1]
+    keys = scan.keys
+    cluster.send_request(leader, MeasureRequest(8, 1, 5000))
+    cluster.now_us += 100_000
+    cluster.turn(leader)
+    assert scan.keys - keys == min(STEP_KEYS_MAX, STEP_BYTES_MAX // (5 + value_bytes))
+    cluster.run(1)
+    assert cluster.reply_to(leader, 7).keys == cluster.reply_to(leader, 8).keys == scan.keys == 3 * STEP_KEYS_MAX
+
+
+def test_a_scan_restarts_if_its_shard_is_split():
+    planned = scanning(names(3 * STEP_KEYS_MAX))
+    cluster, leader = planned.cluster, planned.cluster.leader_of(1)
+    leader.host.measuring.deadline_us = cluster.now_us + 3_000_000
+    planned.record_split(b"001")
+    planned.coordinate(3)
+    cluster.run(2)
+    assert cluster.reply_to(leader, 7).boundary == b"0005"
+
+
+def test_a_scan_gives_way_to_the_sample_once_it_has_read_too_much():
+    cluster = scanning(names(3 * STEP_KEYS_MAX)).cluster
+    leader = cluster.leader_of(1)
+    leader.host.measuring._scans[1].finder.size = SCANNED_BYTES_MAX
+    cluster.run(1)
+    assert cluster.reply_to(leader, 7).keys == len(leader.store.sample(1).weights) < 3 * STEP_KEYS_MAX
 
 
 def test_an_empty_hash_shard_is_divided_at_its_middle_slot():

@@ -5,7 +5,7 @@
 - ``local``: every replica executes a committed split, and creates the child.
 - ``guards``: checks for an unfinished split, during which the parent's replicas must not change.
 - ``sizes``: reports each local shard's estimated size.
-- ``measuring``: finds a shard's middle in the sample of its keys (``kv.sample``).
+- ``measuring``: finds a shard's middle in the sample of its keys (``kv.sample``), or by scanning a small shard.
 - ``load``: counts a leader's operations, and finds a boundary at which a split would reduce them.
 - ``timers``: the planner's cooldown after a split, and its backoff after a cancelled one.
 
