@@ -33,7 +33,7 @@ TREE: Final = struct.Struct("<4xHH24xQQ")  # flags, depth, row count, root page
 _TREE_PAGES: Final = struct.Struct("<8xQQQ16x")  # the numbers of branch, leaf and overflow pages
 HEADER: Final = struct.Struct("<Q2xHHH")  # page number, kind, end of the offsets, start of the rows
 ROW: Final = struct.Struct("<IHH")  # record size and flags (in a branch page: the child's page number), key size
-_NUMBER: Final = struct.Struct("<Q")
+NUMBER: Final = struct.Struct("<Q")
 _CHECKSUM_BYTES: Final = 4
 _BRANCH: Final = 1
 _LEAF: Final = 2
@@ -116,7 +116,7 @@ class _PageWalk:
             self._digest(tree, digests.get(name), on_leaf if name == b"keys" else None)
         for _, free_list in self._records(free):
             numbers = array("Q", free_list)
-            for number in numbers[1 : 1 + _NUMBER.unpack_from(free_list)[0]]:
+            for number in numbers[1 : 1 + NUMBER.unpack_from(free_list)[0]]:
                 # LMDB does not write a page that was freed in the transaction that allocated it, so a free page may be
                 # beyond the end of the file.
                 if number < len(self._is_used) and self._is_used[number]:
@@ -217,11 +217,11 @@ class _PageWalk:
             record = page[at : at + size]
             if flags == OVERFLOWS:
                 pages = 1 + (HEADER.size + size - 1) // len(page)
-                first = self._use(_NUMBER.unpack_from(page, at)[0], pages)
+                first = self._use(NUMBER.unpack_from(page, at)[0], pages)
                 self._checked_pages += pages
                 wanted = size if wanted_bytes is None else wanted_bytes
                 record = os.pread(self._descriptor, wanted, first * len(page) + HEADER.size) if wanted else b""
-                size = _NUMBER.size
+                size = NUMBER.size
             rows.append((page[at - key_bytes : at], record))
             end = (at + size + 1) & ~1
         if end != len(page):
