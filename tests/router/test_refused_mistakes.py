@@ -182,7 +182,7 @@ async def test_a_waiting_write_is_refused_with_the_other_writes_of_its_function(
     async def function(transaction):
         gc.collect(0)
         tasks.append(asyncio.create_task(router.put("first", b"")))
-        await asyncio.sleep(0)
+        await anyio.lowlevel.checkpoint()
         await router.put("second", b"")
 
     tasks = []
