@@ -83,7 +83,6 @@ async def test_an_unused_read_does_not_stop_a_transaction_that_only_reads(router
     (await router.transact(look)).close()
 
 
-@pytest.mark.usefixtures("no_automatic_collection")
 async def test_only_writes_during_the_function_are_refused_in_its_tasks(router):
     async def write():
         with pytest.raises(RuntimeError, match="inside the function"):
@@ -122,16 +121,16 @@ DELETIONS = {
 @pytest.mark.parametrize("name", DELETIONS)
 async def test_a_task_that_a_finalizer_starts_during_the_function_may_write(router, name):
     async def clean_up():
-        has_started.set()
         await DELETIONS[name](router)
+        has_finished.set()
 
     async def function(transaction):
         gc.collect(0)
-        await has_started.wait()
+        await has_finished.wait()
         transaction.put("order", await transaction.get("stock"))
 
     await router.put_many({"scratch": b"", "stock": b"1"})
-    has_started = anyio.Event()
+    has_finished = anyio.Event()
     async with anyio.create_task_group() as tasks:
         Cycle(lambda: tasks.start_soon(clean_up))
         await router.transact(function)
@@ -172,25 +171,24 @@ async def test_a_collection_does_not_admit_a_write_that_the_function_waits_for(r
 
     await router.put("scratch", b"kept")
     with pytest.raises(RuntimeError, match="a task that it started"):
-        await router.transact(function, timeout_seconds=3)
+        await router.transact(function)
     assert await router.get("scratch") == b"kept"
 
 
-@pytest.mark.usefixtures("no_automatic_collection")
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_a_waiting_write_is_refused_with_the_other_writes_of_its_function(router):
+async def test_a_collection_does_not_admit_a_write_that_nobody_waits_for(router):
     async def function(transaction):
         gc.collect(0)
-        tasks.append(asyncio.create_task(router.put("first", b"")))
-        await anyio.lowlevel.checkpoint()
-        await router.put("second", b"")
+        tasks.append(asyncio.create_task(router.put("beside", b"")))
+        gc.collect(0)
+        await transaction.get("stock")
 
     tasks = []
     with pytest.raises(RuntimeError, match="a task that it started"):
         await router.transact(function)
     with pytest.raises(RuntimeError, match="a task that it started"):
         await tasks[0]
-    assert await router.get_many(["first", "second"]) == {}
+    assert await router.get("beside") is None
 
 
 async def test_a_task_cannot_wait_for_its_own_lock_but_its_child_can(router):

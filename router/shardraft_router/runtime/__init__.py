@@ -15,7 +15,7 @@ anyio, so that ``shardraft_router.blocking`` can run the same coroutines without
 - ``wait_slots``: reusable objects in which trio tasks wait.
 - ``lease_scopes``: cancels the body of a lock when its lease is lost.
 - ``block_ownership``: detects whether trio can safely cancel an ``async with`` block.
-- ``collector``: detects whether the garbage collector is running the current code.
+- ``collector``: hides a context variable from the finalizers that the garbage collector runs.
 - ``interruptions``: tells a function's own exceptions from cancellations, signals and time limits.
 - ``dialing``: chooses the address, tunnel and TLS session for an endpoint.
 - ``hello_wait``: how long an attempt to connect waits for a slow host.

@@ -1,39 +1,58 @@
-"""Tells whether the cyclic garbage collector is running the current code, such as a finalizer.
+"""Hides a context variable from the finalizers that the cyclic garbage collector runs, and from the tasks they start.
 
-The collector calls each of ``gc.callbacks`` with its phase, "start" or "stop", and a new dictionary. The callbacks here
-are written in C. In a Python function, a pending signal handler could run, and the collector would discard its
-exception, such as ``KeyboardInterrupt``.
+The collector runs in the context of whichever code it interrupts, and calls ``gc.callbacks`` before and after. The
+callback here consists only of built-in functions and iterators. In a Python function, a pending signal handler could
+run, and the collector would discard its exception, such as ``KeyboardInterrupt``.
 """
 
 from __future__ import annotations
 
-import atexit
 import gc
-import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextvars import Context, ContextVar, Token, copy_context
 from functools import partial
-from typing import Final
+from itertools import repeat, starmap
+from operator import attrgetter
+from typing import Any, Final
 
-_LAST_CALL: Final = BaseException("stop", None)
-"""Its ``args`` are those of the last callback in any thread. Few other built-in types store two arguments in place."""
-_THREAD: Final = threading.local()
-"""Its ``start`` is the dictionary of the last collection that this thread has started."""
-_CALLBACKS: Final = (partial(BaseException.__init__, _LAST_CALL), partial(setattr, _THREAD))
-
-gc.callbacks.extend(_CALLBACKS)
+_COLLECTIONS_PER_CHANGE_MAX: Final = 64
+"""A change of a context allocates fewer objects than this, and each allocation starts at most one collection."""
 
 
-@atexit.register
-def _remove_callbacks() -> None:
-    """gevent's replacement of ``threading.local`` raises in the interpreter's last collection, which prints that."""
-    gc.callbacks[:] = [each for each in gc.callbacks if each not in _CALLBACKS]
+def new_context_history() -> deque[Context]:
+    """Return a place for copies of the contexts that the last collections have interrupted.
+
+    Python 3.11 can start a collection while it copies or changes a context, and holds no reference to the variables
+    meanwhile. The copies keep those alive when the callback replaces them.
+    """
+    return deque(maxlen=_COLLECTIONS_PER_CHANGE_MAX)
 
 
-def running_collection() -> object | None:
-    """Return an object that identifies the collection that is running in this thread, or None if there is none."""
-    phase, collection = _LAST_CALL.args
-    return collection if phase == "start" and collection is getattr(_THREAD, "start", None) else None
+def hide_from_finalizers(variable: ContextVar[Any], history_attribute: str) -> None:
+    """Set ``variable`` to its default, None, during each collection.
+
+    Every other value of it must hold a ``new_context_history`` in ``history_attribute``.
+    """
+    tokens: list[Token[Any]] = []  # At most one, because collections do not overlap.
+    values = _calls(variable.get)
+    keep = map(deque.append, map(attrgetter(history_attribute), values), _calls(copy_context))
+    hide = map(tokens.append, _calls(variable.set, None))
+    restore = map(variable.reset, _calls(tokens.pop))
+
+    class Phases:
+        start = _step_if(values, zip(keep, hide, strict=False))
+        stop = _step_if(repeat(tokens), restore)
+
+    gc.callbacks.append(partial(getattr, Phases()))  # The first argument of a callback is the name of the phase.
 
 
-def last_collection() -> object:
-    """Return an object that is replaced whenever a collection starts or ends, in any thread."""
-    return _LAST_CALL.args
+def _calls(function: Callable[..., Any], *arguments: object) -> Iterator[Any]:
+    """Return an endless iterator that calls ``function`` for each item."""
+    return starmap(function, repeat(arguments))
+
+
+def _step_if(conditions: Iterator[object], steps: Iterator[object]) -> property:
+    """Return a property that takes the next of ``conditions`` and, if that is true, the next of ``steps``."""
+    choices = repeat(None), steps
+    return property(partial(next, map(next, map(choices.__getitem__, map(bool, conditions)))))
