@@ -2,6 +2,8 @@
 
 import gc
 import threading
+import weakref
+from contextvars import ContextVar
 
 import pytest
 
@@ -170,6 +172,19 @@ def test_a_collection_exempts_neither_another_thread_nor_a_finalizers_own_transa
     Cycle(finalize)
     gc.collect(0)
     assert (len(refusals), router.get("beside")) == (2, None)
+
+
+@pytest.mark.usefixtures("no_automatic_collection")
+def test_a_collection_during_the_function_does_not_keep_the_callers_context_alive(router):
+    class Request:
+        pass
+
+    variable = ContextVar("request")
+    token = variable.set(Request())
+    request = weakref.ref(variable.get())
+    router.transact(lambda _: gc.collect(0))
+    variable.reset(token)
+    assert request() is None
 
 
 def test_a_generator_that_the_function_closes_may_not_write(router):

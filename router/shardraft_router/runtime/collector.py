@@ -8,25 +8,35 @@ run, and the collector would discard its exception, such as ``KeyboardInterrupt`
 from __future__ import annotations
 
 import gc
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar, Token, copy_context
 from functools import partial
 from itertools import repeat, starmap
-from operator import attrgetter
+from operator import attrgetter, getitem
+from threading import get_native_id
 from typing import Any, Final
 
 _COLLECTIONS_PER_CHANGE_MAX: Final = 64
 """A change of a context allocates fewer objects than this, and each allocation starts at most one collection."""
+_new_copies: Final = partial(deque[Context], maxlen=_COLLECTIONS_PER_CHANGE_MAX)
+
+ContextHistory = defaultdict[int, deque[Context]]
+"""The copies of contexts, by thread."""
 
 
-def new_context_history() -> deque[Context]:
+def new_context_history() -> ContextHistory:
     """Return a place for copies of the contexts that the last collections have interrupted.
 
     Python 3.11 can start a collection while it copies or changes a context, and holds no reference to the variables
     meanwhile. The copies keep those alive when the callback replaces them.
     """
-    return deque(maxlen=_COLLECTIONS_PER_CHANGE_MAX)
+    return defaultdict(_new_copies)
+
+
+def release_contexts(history: ContextHistory) -> None:
+    """Drop this thread's copies, which form a cycle with their owner. Another thread may still need its own."""
+    history.pop(get_native_id(), None)
 
 
 def hide_from_finalizers(variable: ContextVar[Any], history_attribute: str) -> None:
@@ -36,7 +46,8 @@ def hide_from_finalizers(variable: ContextVar[Any], history_attribute: str) -> N
     """
     tokens: list[Token[Any]] = []  # At most one, because collections do not overlap.
     values = _calls(variable.get)
-    keep = map(deque.append, map(attrgetter(history_attribute), values), _calls(copy_context))
+    copies = map(getitem, map(attrgetter(history_attribute), values), _calls(get_native_id))
+    keep = map(deque.append, copies, _calls(copy_context))
     hide = map(tokens.append, _calls(variable.set, None))
     restore = map(variable.reset, _calls(tokens.pop))
 
