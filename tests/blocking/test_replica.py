@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from inspect import CO_COROUTINE
 
 import anyio
 import pytest
@@ -151,6 +152,19 @@ def test_a_buckets_replica_has_its_codec_and_relative_keys(router):
         bucket.delete("ui/theme", if_unchanged=reading)
         assert replica.wait_for_change(version, timeout_seconds=60)
         assert (replica.get("ui/theme"), replica.size_bytes) == (None, 0)
+
+
+def test_a_buckets_replica_reads_one_key_without_a_coroutine(router):
+    bucket, flags = router.bucket("plain/"), []
+    bucket.put("key", 1)
+    with bucket.open_replica(Stale()) as replica:
+        sys.setprofile(lambda frame, *_: flags.append(frame.f_code.co_flags))
+        try:
+            values = replica.get("key"), replica.read("key").value
+        finally:
+            sys.setprofile(None)
+    assert values == (1, 1)
+    assert not any(each & CO_COROUTINE for each in flags)
 
 
 def test_the_manuals_feature_flag_example_answers_during_an_outage(cluster, tmp_path, monkeypatch, capsys):
