@@ -60,7 +60,7 @@ def records_of_table(
     reading.detected_format = DELIMITERS[header.delimiter] + (
         " and a space before each cell" if header.is_spaced else ""
     )
-    _check_columns(header, header_line, reading)
+    _check_columns(header, header_line)
     written: list[str] = []
     number = header_line + 1
 
@@ -102,15 +102,10 @@ def records_of_table(
             yield BadRecord(number, str(error))
 
 
-def _check_columns(header: TableHeader, line: int, reading: FileReading) -> None:
+def _check_columns(header: TableHeader, line: int) -> None:
     for role in filter(None, header.roles):
         if header.roles.count(role) > 1:
             raise UnreadableSource(f"line {line}: the header has two columns for the {role}")
-    # If --ttl-field is misspelled, the TTLs are in one of the unknown columns.
-    if reading.ttl_field not in (None, "ttl_seconds") and "ttl_seconds" not in header.roles and None in header.roles:
-        raise UnreadableSource(
-            f"line {line}: the header has no column {reading.ttl_field}: correct --ttl-field, or pass --ttl-field none"
-        )
 
 
 def _is_data(cells: list[str], header: TableHeader, number: int, reading: FileReading) -> bool:

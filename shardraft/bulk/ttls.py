@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Mapping
+from difflib import SequenceMatcher
+from functools import lru_cache
 from typing import Final
 
 from shardraft.bulk.records import FileReading, Record, plain_name
@@ -19,6 +21,8 @@ _OTHER_UNIT: Final = re.compile(r"(ms|millis|milliseconds|mins?|minutes|hours|da
 """Matches the end of a name whose field does not hold seconds, and so must not be passed to ``--ttl-field``."""
 _NUMBER: Final = re.compile(r"\d+(\.\d+)?")
 _NO_TTL: Final = re.compile(r"|none|null|never|false|(0|-1)(\.0+)?")
+_MISSPELLING_RATIO_MIN: Final = 0.85
+"""The similarity from which ``--ttl-field`` counts as a misspelling of a field's name: about one letter in seven."""
 
 
 def with_checked_ttl(
@@ -28,11 +32,13 @@ def with_checked_ttl(
 
     ``extras`` has its unknown fields by normalized name, and ``names`` has the names of all fields as they are written.
     """
-    suspect = next((name for name, value in extras.items() if _may_be_ttl(name, value)), None)
-    if suspect is None or record.ttl_seconds is not None or reading.ttl_field is None:
+    if record.ttl_seconds is not None or (ttl_field := reading.ttl_field) is None:
+        return record
+    suspect = next((name for name, value in extras.items() if _may_be_ttl(name, value, ttl_field)), None)
+    if suspect is None:
         return record
     written = {plain_name(name): name.strip() for name in names}
-    has_ttl_field = reading.ttl_field in written
+    has_ttl_field = ttl_field in written
     if has_ttl_field and reading.is_ttl_field_stated:
         return record
     name = shlex.quote(shown(written[suspect][:60].encode(errors="replace")))
@@ -54,7 +60,18 @@ def with_lease_ttl(record: Record, reading: FileReading) -> Record:
     return Record(record.key, InvalidArgument(reason))
 
 
-def _may_be_ttl(name: str, value: object) -> bool:
-    if _TTL_NAME.search(name) or (_EXPIRY_NAME.fullmatch(name) and _NUMBER.fullmatch(str(value).strip())):
+def _may_be_ttl(name: str, value: object, ttl_field: str) -> bool:
+    is_ttl_if_number = _EXPIRY_NAME.fullmatch(name) or (ttl_field != "ttl_seconds" and _is_misspelling(ttl_field, name))
+    if _TTL_NAME.search(name) or (is_ttl_if_number and _NUMBER.fullmatch(str(value).strip())):
         return not _NO_TTL.fullmatch(str(value).strip().lower())
     return False
+
+
+def _is_misspelling(ttl_field: str, name: str) -> bool:
+    """A file may simply lack ``ttl_field``, as when a script passes the option for all its files."""
+    return len(name) < 2 * len(ttl_field) and _similarity(ttl_field, name) >= _MISSPELLING_RATIO_MIN
+
+
+@lru_cache(maxsize=1024)
+def _similarity(first: str, second: str) -> float:
+    return SequenceMatcher(None, first, second).ratio()

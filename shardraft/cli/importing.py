@@ -165,8 +165,9 @@ def import_command(
     one line, it needs a .json name or --format object. The pages of an HTTP list are such wrappers.
 
     TTLs: A record without a TTL or -1 fails if another field may hold a TTL: one that is named like
-    ttl or ttl_ms, or a number in one such as expires_in or expiration. Name that field with
-    --ttl-field, or pass --ttl-field none. A date, as in expires_at, is skipped like any unknown field.
+    ttl or ttl_ms, or a number in one such as expires_in or expiration, or in one that --ttl-field
+    misspells. Name that field with --ttl-field, or pass --ttl-field none. A date, as in expires_at, is
+    skipped like any unknown field.
 
     Prefixes: Nothing is stored if all keys already begin with --prefix, or with the word in which it
     ends, unless --confirm-prefix repeats it. The first 10,000 records or 32 MiB decide. The keys of

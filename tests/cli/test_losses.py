@@ -98,13 +98,21 @@ def test_a_ttl_in_milliseconds_must_be_converted(router, shardraft):
     assert stored(router) == {"a": 2}
 
 
-def test_a_misspelled_ttl_field_is_refused(router, shardraft):
-    file = as_file("a.csv", [{"key": "a", "value": "v", "lifetime": 3600}])
-    assert "no column lifetme" in shardraft("import", file, "--ttl-field", "lifetme", code=2).err
-    file = as_file("a.jsonl", [{"key": "a", "value": "v", "ttl_seconds": 3600}])
-    assert "--ttl-field ttl_seconds" in shardraft("import", file, "--ttl-field", "lifetime", code=2).err
-    shardraft("import", as_file("a.csv", [{"key": "b", "value": "v"}]), "--ttl-field", "lifetime")
-    assert stored(router) == {"b": None}
+@any_kind
+@pytest.mark.parametrize("name", ["lifetme", "lifetmie", "life_time", "ttl_seconds"])
+def test_a_misspelled_ttl_field_is_refused(router, shardraft, kind, name):
+    file = as_file(kind, [{"key": "a", "value": "v", name: 3600}])
+    error = shardraft("import", file, "--ttl-field", "lifetime", code=2).err
+    assert stored(router) == {}
+    shardraft("import", file, *advised("--ttl-field", error))
+    assert stored(router) == {"a": 1}
+
+
+@any_kind
+@pytest.mark.parametrize("fields", [{}, {"comment": "new", "id": 7, "time": 1700000000, "lifetimes": "many"}])
+def test_a_script_may_pass_ttl_field_for_a_file_without_ttls(router, shardraft, kind, fields):
+    shardraft("import", as_file(kind, [{"key": "a", "value": "v", **fields}]), "--ttl-field", "lifetime")
+    assert stored(router) == {"a": None}
 
 
 @pytest.mark.parametrize(("ttls", "code"), [(["", 60], 2), ([60, ""], 0)])
