@@ -6,6 +6,7 @@ from typing import Final
 
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.reads import PageAttempt, ReadWave, ReplicaLane
+from shardraft_router.core.routing.host_calls import HostAttempt
 from shardraft_router.core.routing.links import Attempt, Link
 from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.scans.ordered_pages import SharedRequest
@@ -16,8 +17,8 @@ PAGE_DELAY_FACTOR: Final = 5
 
 def hedge_overdue_reads(link: Link, replicas: Replicas, exchange: Exchange, now_us: int) -> None:
     """Hedge all reads in flight on ``link`` if one of them is overdue. Otherwise schedule the next check."""
-    requests = [request for request in link.pending.values() if _replica_reads(request)]
-    if not requests or link.is_stalled:
+    requests = [request for request in link.pending.values() if _can_hedge(request, link)]
+    if not requests:
         return
     delay_us = replicas.hedge_delay_us(link)
     page_delay_us = max(delay_us, PAGE_DELAY_FACTOR * exchange.limits.hedge_ms_min * 1000)
@@ -34,8 +35,17 @@ def hedge_overdue_reads(link: Link, replicas: Replicas, exchange: Exchange, now_
         link.stalled_us = now_us
         replicas.hedge_budget.spend(len(requests))
         for request in requests:
+            if isinstance(request, HostAttempt):
+                request.hedge()
             for attempt in _replica_reads(request):
                 attempt.lane.hedge(attempt)
+
+
+def _can_hedge(request: Attempt, link: Link) -> bool:
+    """A lane uses a stalled link only as its last resort, but a scan at a cut uses it because it has the pins."""
+    if isinstance(request, HostAttempt):
+        return request.can_hedge
+    return not link.is_stalled and bool(_replica_reads(request))
 
 
 def _replica_reads(request: Attempt) -> list[ReadWave | PageAttempt]:

@@ -5,6 +5,7 @@ import pytest
 from shardraft.config import Limits
 from shardraft.errors import DeadlineExceeded, NotWhole
 from shardraft.requests import Consistency
+from shardraft.sim.network import LinkQuality
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand
 from tests.sim.reads.cut_script import CutScript, values_of
@@ -54,6 +55,40 @@ def test_a_short_scan_fails_at_the_timeout_of_its_page():
     with pytest.raises(DeadlineExceeded, match="the deadline passed"):
         script.rest(cursor, seconds=1)
     assert script.cluster.now_ms - began_ms < 1100
+
+
+def begin_scan_at_a_slow_replica(script, delay_us):
+    """Return a stale scan and its first rows. From then on, the replies of a replica that it uses are late."""
+    script.values(Consistency.STALE)
+    script.cluster.run(seconds=1)
+    cursor = script.open(Consistency.STALE)
+    rows = script.next_rows(cursor)
+    script.cluster.run(seconds=0.1)
+    endpoint = cursor._streams.streams[0].endpoint
+    (node,) = [node for node, process in script.cluster.world.processes.items() if process.endpoint == endpoint]
+    script.cluster.world.network.special[node, script.reader.node] = LinkQuality(delay_us=delay_us)
+    return cursor, rows
+
+
+@pytest.mark.parametrize("options", [{}, {"hosts": 5}, {"learners": (2,)}, {"learners": (2,), "parts": 2}])
+def test_a_later_page_of_a_stale_scan_is_hedged(options):
+    script = CutScript(**options)
+    keys = script.fill(60)
+    cursor, rows = begin_scan_at_a_slow_replica(script, 5_000_000)
+    transfer(script, keys)
+    began_ms = script.cluster.now_ms
+    assert [row[:2] for row in rows + script.rest(cursor)] == list(old(keys).items())
+    assert script.cluster.now_ms - began_ms < 500
+    script.cluster.run(seconds=0.1)
+    assert not script.pins()
+
+
+def test_a_scan_stays_at_a_slow_replica_if_the_others_have_forgotten_its_cut():
+    script = CutScript(limits=Limits(past_bytes_max=1000))
+    keys = script.fill(60)
+    cursor, rows = begin_scan_at_a_slow_replica(script, 600_000)
+    transfer(script, keys)
+    assert [row[:2] for row in rows + script.rest(cursor)] == list(old(keys).items())
 
 
 def spend_the_past_of_a_learner(script):

@@ -7,13 +7,14 @@ from typing import Protocol
 
 from shardraft.kv.cuts.cut import ByName
 from shardraft.requests.cuts import decode_needs
+from shardraft.shards.parts import holds_shard
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import Index, ShardId
 from shardraft_router.core.arguments import Given
 from shardraft_router.core.calls import Call, HostCall, ReadGroup, RequestFactory
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.freshness import Freshness
-from shardraft_router.core.routing.links import Link, Links
+from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.scans.cursors import PageReader
 from shardraft_router.core.tasks import CoreTasks, Steps
 
@@ -66,6 +67,15 @@ class CutContext:
             links = sorted(learners, key=_is_disconnected)[: self.exchange.limits.learners_max]
         links += [voter for member in shard.membership.members if (voter := self._links.of(member.host)) is not None]
         return [link.endpoint for link in sorted(links, key=_is_disconnected)]
+
+    def hedge_target(self, silent: str, shard: Shard, shard_map: ShardMap) -> str | None:
+        """Return the first substitute for the endpoint ``silent`` that has ``shard`` and may answer promptly."""
+        for endpoint in self.substitutes_for(silent, shard):
+            link = self._links.at(endpoint)
+            may_answer = endpoint != silent and link.state is not LinkState.DOWN and not link.is_stalled
+            if may_answer and holds_shard(link.host, link.parts, shard_map, shard.shard):
+                return endpoint
+        return None
 
     def pause(self, failures: int, deadline_us: int) -> Call:
         """Return a call that completes after a backoff, or at ``deadline_us``. ``tasks.now_us`` is then current."""

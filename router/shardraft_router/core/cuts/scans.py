@@ -6,6 +6,7 @@ Their ``step`` also returns None after each page, perhaps without rows, so that 
 from __future__ import annotations
 
 from collections.abc import Generator, MutableMapping
+from functools import partial
 from typing import Final, TypeAlias
 
 from shardraft.errors import DeadlineExceeded, NotWhole, ShardraftError
@@ -324,7 +325,10 @@ class CutScan(MergingCursor):
             is_running_out = stream.middle != b"" and not self._unmerged.holds(stream.middle)
             is_due = is_awaited or is_running_out or stream.search is not None
             if stream.call is None and is_due and not stream.must_pause:
-                streams.request_page(stream, self._request(FIXED), self._page_limit(), self._deadline_us)
+                limit = self._page_limit()
+                call = streams.request_page(stream, self._request(FIXED), limit, self._deadline_us)
+                if self._may_hedge():
+                    call.hedge = partial(streams.hedge, limit)
             awaited += [stream] if is_awaited else []
         if self._renewals is None:
             self._renewals = PinRenewals(self._reader, self._cut, streams, self.early_rows is not None)
@@ -332,6 +336,10 @@ class CutScan(MergingCursor):
                 if stream.call is None:  # Pin the cut now, while the host's past still reaches it.
                     self._renewals.renew(stream, False)
         return awaited[0]
+
+    def _may_hedge(self) -> bool:
+        """A draining scan stays at its host, because other replicas lack the records that it is draining."""
+        return self._options.consistency is not Consistency.LINEARIZABLE and self.early_rows is None
 
     def _repeat_search(self, stream: PinnedStream, search: Search, failures: int) -> Generator[Call, None, bool]:
         """Wait after every replica has failed. Returns False if the pin is lost."""

@@ -1,6 +1,7 @@
 """The pages of a scan after its first round. Each goes to the host that answered the last, which has the pins.
 
 That host need not lead the shards any more. If it fails, the other replicas of each shard are tried in turn.
+If it is only silent, a page may be hedged.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from shardraft_router.core.cuts.read_cut import ReadCut
 from shardraft_router.core.cuts.requests import ScanRequests, parts_of
 from shardraft_router.core.exchange import FINAL_ERRORS
 from shardraft_router.core.scans.ordered_pages import HostPage, fits_request
+from shardraft_router.core.tasks import Steps
 
 
 class Search:
@@ -95,6 +97,34 @@ class PinnedStreams:
         stream.parts = self.parts_of(stream)
         call = stream.call = self.send(stream, stream.parts, asked, limit, deadline_us)
         return call
+
+    def hedge(self, limit: int, call: HostCall) -> None:
+        """Request the page of ``call``, at the fixed cut, from other replicas too."""
+        cuts, shard_map = self._core.cuts, self._core.shard_map
+        assert shard_map is not None
+        stream = next(each for each in self.streams if each.call is call)
+        hedges: dict[str, PinnedStream] = {}
+        for part in self.parts_of(stream):
+            endpoint = cuts.hedge_target(stream.endpoint, shard_map.shard_of(part.start), shard_map)
+            if endpoint is None:
+                return
+            hedge = hedges.setdefault(endpoint, PinnedStream(endpoint, [], stream.unread))
+            hedge.spans.append(KeyRange(part.start, part.end))
+        for hedge in hedges.values():
+            self.request_page(hedge, self._cut.request(FIXED), limit, call.deadline_us)
+        cuts.tasks.spawn(self._replace_once_answered(stream, call, list(hedges.values())))
+
+    def _replace_once_answered(self, stream: PinnedStream, call: HostCall, hedges: list[PinnedStream]) -> Steps:
+        """Continue with ``hedges`` if they answer all parts first. Otherwise only ``stream`` may still have the cut."""
+        for hedge in hedges:
+            assert hedge.call is not None
+            yield hedge.call
+            reply = hedge.call.reply
+            if not isinstance(reply, OrderedScanReply) or any(part.error is not None for part in reply.parts):
+                return
+        if not call.done:
+            self.streams = [each for each in self.streams if each is not stream] + hedges
+            self._core.cuts.tasks.wake(call)
 
     def take_pages(self) -> list[tuple[HostPage, KeyRange]]:
         """Remove the streams whose calls are done, and return each page with the user keys that it was asked for.
