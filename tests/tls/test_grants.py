@@ -16,6 +16,7 @@ from shardraft.errors import InvalidArgument, PermissionDenied
 from shardraft.gateway import Gateway
 from shardraft.requests.kinds import Right
 from shardraft.requests.write_sets import decode_part_changes
+from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft.wire.errors import TEXT_CHARACTERS_MAX
@@ -206,6 +207,17 @@ def test_conflicting_transactions_of_several_edges_all_commit(cluster, admin, ce
         for working in [pool.submit(work) for _ in range(4)]:
             working.result()
     assert admin.get("services/edge/total") == b"20"
+
+
+@pytest.mark.slow
+def test_watches_share_their_first_cut_only_within_one_grant(cluster, admin):
+    certificates = issue(cluster, "nested", "read:a/x/", "read:a/", "read:z/")
+    across = KeyRange(b"a/", b"z/")
+    wanted = [prefix_range(b"a/x/1"), prefix_range(b"a/y"), prefix_range(b"z/"), across]
+    with connect(cluster, certificates) as router:
+        granted = [router._find()[0].granted_around(keys) for keys in wanted]
+    assert granted == [prefix_range(b"a/"), prefix_range(b"a/"), prefix_range(b"z/"), across]
+    assert admin._find()[0].granted_around(across) == KeyRange()
 
 
 @pytest.mark.slow

@@ -7,10 +7,11 @@ from itertools import count
 import pytest
 
 from shardraft.config import HostConfig, Limits
+from shardraft.errors import ShardraftError
 from shardraft.host.transactions.messages import decode_items
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT
 from shardraft.kv.transactions.steps import Apply
-from shardraft.requests import Consistency
+from shardraft.requests import Consistency, OrderedScanRequest
 from shardraft.shards.keyspace import KeyRange, prefix_range, slot_range
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.sealing import WATCH_TOKEN, unsealed
@@ -298,6 +299,51 @@ def test_follow_starts_before_a_transaction_that_is_half_written():
     assert keys_of(groups) == [{listed}]
     scene.finish(call)
     assert keys_of(groups) == [{listed}, {first, second}]
+
+
+def open_together(cluster, prefixes, **options):
+    """Start a whole watch of each prefix in one turn. Returns them, and the ranges for which cuts were requested."""
+    client, requested = cluster.client(), set()
+    send = client._send
+
+    def record(endpoint, request):
+        if isinstance(request, OrderedScanRequest):
+            requested.add(KeyRange(request.start, request.end))
+        send(endpoint, request)
+
+    client._send = record
+    watches = client.core.watches
+    watchers = [watches.open(prefix_range(prefix), lambda: None, is_whole=True, **options) for prefix in prefixes]
+    client.pump()
+    cluster.run_until(lambda: all(watcher.is_started or watcher.is_ended for watcher in watchers))
+    return watchers, requested
+
+
+@pytest.mark.replaces_code
+def test_watches_that_start_together_share_one_cut():
+    scene = Scene()
+    scene.write(scene.key(1, b"10/"), scene.key(2, b"11/"))
+    watchers, requested = open_together(scene.cluster, [b"%d/" % number for number in range(10, 40)])
+    assert requested == {KeyRange(b"10/", b"390")}
+    first, second, other = scene.key(1, b"10/"), scene.key(2, b"10/"), scene.key(2, b"39/")
+    call = scene.write_half(first, second)
+    assert not watchers[0].backlog
+    scene.finish(call)
+    scene.write(other)
+    scene.cluster.run(seconds=1)
+    assert keys_of([watcher.backlog for watcher in watchers]) == [{first, second}, *[set()] * 28, {other}]
+
+
+@pytest.mark.replaces_code
+def test_a_half_written_transaction_fails_no_start_of_a_watch_of_other_keys():
+    scene = Scene()
+    call = scene.write_half(scene.key(1, b"b/"), scene.key(2, b"b/"))
+    began_ms = scene.cluster.now_ms
+    (below, held, above), _ = open_together(scene.cluster, [b"a/", b"b/", b"c/"], timeout_us=2_000_000)
+    assert (below.error, above.error) == (None, None)
+    assert isinstance(held.error, ShardraftError)
+    assert scene.cluster.now_ms - began_ms < 2100
+    scene.finish(call)
 
 
 def test_a_later_listing_reports_a_deletion_by_a_part_above_its_cut_at_that_revision():
