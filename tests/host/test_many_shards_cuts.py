@@ -7,6 +7,9 @@ import pytest
 from shardraft.config import Limits
 from shardraft.host.cuts.lowering import applied_cut, lower
 from shardraft.host.disk.memory import even_share
+from shardraft.kv import state_machine
+from shardraft.kv.cuts import past
+from shardraft.kv.cuts.cut import raise_needs
 from shardraft.kv.cuts.past import PastMemory
 from shardraft.kv.cuts.pins import Selection
 from shardraft.kv.state_machine import MachineState, ShardStateMachine
@@ -82,3 +85,14 @@ def test_a_report_has_the_older_needs_of_other_hosts_but_not_those_of_a_hidden_p
     for _ in range(40):
         shards.transact([first, elsewhere])
     assert shards.lower([first, second]).needs == {elsewhere.key_range.start: needed}
+
+
+@pytest.mark.replaces_code
+def test_the_parts_of_a_transaction_raise_the_needs_of_their_host_once(monkeypatch):
+    shards, raised = Shards(16), []
+    for module in past, state_machine:
+        monkeypatch.setattr(module, "raise_needs", lambda *arguments: raised.append(raise_needs(*arguments)))
+    shards.transact(shards.machines)
+    assert len(raised) == 1
+    expected = {machine.key_range.start: machine.last_applied - 1 for machine in shards.machines}
+    assert all(machine.transactions.needs == machine.past.host_needs == expected for machine in shards.machines)

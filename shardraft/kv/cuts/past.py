@@ -19,6 +19,7 @@ from shardraft.kv.cuts.pins import Pin, Selection
 from shardraft.kv.records import Record
 from shardraft.kv.time_slice import TimeSlice
 from shardraft.kv.transactions.encoding import Writer
+from shardraft.kv.transactions.steps import LockPoint
 from shardraft.kv.transactions.table import TransactionTable
 from shardraft.types import Index, Revision
 
@@ -41,6 +42,13 @@ class PastMemory:
         self.records_plain_writes = False
         self.needs: ByName = {}
         """The highest needs of all replicas. Whatever a cut covers of these, no shard has to check again."""
+        self._last_raised: LockPoint = ()
+
+    def raise_needs(self, lock_point: LockPoint) -> None:
+        """The parts of a wide transaction share one lock point object, so only the first has to examine it."""
+        if lock_point is not self._last_raised:
+            raise_needs(self.needs, lock_point)
+            self._last_raised = lock_point
 
 
 class Past:
@@ -135,17 +143,20 @@ class Past:
         return Write(index, revisions, keys, records, is_atomic)
 
     def record(self, write: Write) -> None:
-        """Remember ``write``. If it is a part, it must not have raised the table's needs yet."""
+        """Remember ``write``. If it is a part, raise the needs to its lock point."""
         block = self._blocks[-1]
         is_full = block.key_count >= BLOCK_KEYS_MAX or len(block.parts) >= BLOCK_PARTS_MAX
         if is_full and write.index > self._last_recorded:
             block = self._begin_block()
         self._grow(block.add(write))
+        needs, former_needs = self._table.needs, block.former_needs
         for name, index in write.lock_point:
-            former = self._table.needs.get(name, 0)
+            former = needs.get(name, 0)
             if index > former:
-                block.former_needs.setdefault(name, former)
-        raise_needs(self.host_needs, write.lock_point)
+                former_needs.setdefault(name, former)
+                needs[name] = index
+        if write.lock_point and self._memory is not None:
+            self._memory.raise_needs(write.lock_point)
         self._last_recorded = write.index
         if write.is_atomic:
             self.last_atomic = write.index
