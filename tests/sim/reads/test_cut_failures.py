@@ -83,6 +83,23 @@ def test_a_later_page_of_a_stale_scan_is_hedged(options):
     assert not script.pins()
 
 
+def test_a_pause_does_not_move_a_scan_to_distant_replicas():
+    script = CutScript(learners=(1,))
+    keys = script.fill(60)
+    (learner,), processes = script.cluster.learners(), script.cluster.world.processes
+    script.values(Consistency.STALE)
+    script.cluster.run(seconds=1)
+    for voter in processes.keys() - {learner}:
+        script.cluster.world.network.special[voter, script.reader.node] = LinkQuality(delay_us=60_000)
+        link = script.core.cuts._links.at(processes[voter].endpoint)
+        link.distance.us = link.unexplained_us = 60_000  # The router has measured them before the delay began.
+    cursor, rows = begin_scan_at_a_slow_replica(script, 600_000)
+    for _ in range(3):
+        rows += script.next_rows(cursor)
+    assert [stream.endpoint for stream in cursor._streams.streams] == [processes[learner].endpoint]
+    assert [row[:2] for row in rows + script.rest(cursor)] == list(old(keys).items())
+
+
 def test_a_scan_stays_at_a_slow_replica_if_the_others_have_forgotten_its_cut():
     script = CutScript(limits=Limits(past_bytes_max=1000))
     keys = script.fill(60)

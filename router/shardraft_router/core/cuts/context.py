@@ -15,6 +15,7 @@ from shardraft_router.core.calls import Call, HostCall, ReadGroup, RequestFactor
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.routing.links import Link, Links, LinkState
+from shardraft_router.core.routing.round_trips import near_limit_us
 from shardraft_router.core.scans.cursors import PageReader
 from shardraft_router.core.tasks import CoreTasks, Steps
 
@@ -69,11 +70,16 @@ class CutContext:
         return [link.endpoint for link in sorted(links, key=_is_disconnected)]
 
     def hedge_target(self, silent: str, shard: Shard, shard_map: ShardMap) -> str | None:
-        """Return the first substitute for the endpoint ``silent`` that has ``shard`` and may answer promptly."""
+        """Return the first substitute for the endpoint ``silent`` that has ``shard`` and may answer promptly.
+
+        A scan stays at the replica to which it moves, so that one must be about as near as ``silent``.
+        """
+        near_us = near_limit_us(self._links.at(silent).distance.us)
         for endpoint in self.substitutes_for(silent, shard):
             link = self._links.at(endpoint)
             may_answer = endpoint != silent and link.state is not LinkState.DOWN and not link.is_stalled
-            if may_answer and holds_shard(link.host, link.parts, shard_map, shard.shard):
+            is_near = link.least_distance_us <= near_us
+            if may_answer and is_near and holds_shard(link.host, link.parts, shard_map, shard.shard):
                 return endpoint
         return None
 

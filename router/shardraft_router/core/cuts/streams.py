@@ -102,7 +102,9 @@ class PinnedStreams:
         """Request the page of ``call``, at the fixed cut, from other replicas too."""
         cuts, shard_map = self._core.cuts, self._core.shard_map
         assert shard_map is not None
-        stream = next(each for each in self.streams if each.call is call)
+        stream = next((each for each in self.streams if each.call is call), None)
+        if stream is None:  # The scan has failed in ``take_pages``.
+            return
         hedges: dict[str, PinnedStream] = {}
         for part in self.parts_of(stream):
             endpoint = cuts.hedge_target(stream.endpoint, shard_map.shard_of(part.start), shard_map)
