@@ -46,7 +46,7 @@ def hide_from_finalizers(variable: ContextVar[Any], history_attribute: str) -> N
     """
     tokens: list[Token[Any]] = []  # At most one, because collections do not overlap.
     values = _calls(variable.get)
-    copies = map(getitem, map(attrgetter(history_attribute), values), _calls(get_native_id))
+    copies: Iterator[Any] = map(getitem, map(attrgetter(history_attribute), values), _calls(get_native_id))
     keep = map(deque.append, copies, _calls(copy_context))
     hide = map(tokens.append, _calls(variable.set, None))
     restore = map(variable.reset, _calls(tokens.pop))
