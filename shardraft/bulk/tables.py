@@ -168,5 +168,5 @@ def _record(cells: list[str], header: TableHeader, reading: FileReading) -> Reco
         if plain_name(name) in extras:
             reading.warnings.add("left out: cells of unknown columns", name or "(unnamed)")
     if extras:
-        record = with_checked_ttl(record, extras, header.names, reading)
+        record = with_checked_ttl(record, extras, header.names, reading, is_table=True)
     return with_lease_ttl(record, reading) if had_lease(extras) else record

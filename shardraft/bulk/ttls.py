@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from difflib import SequenceMatcher
 from functools import lru_cache
 from typing import Final
@@ -26,7 +26,7 @@ _MISSPELLING_RATIO_MIN: Final = 0.85
 
 
 def with_checked_ttl(
-    record: Record, extras: Mapping[str, object], names: Iterable[str], reading: FileReading
+    record: Record, extras: Mapping[str, object], names: Sequence[str], reading: FileReading, *, is_table: bool = False
 ) -> Record:
     """Return ``record``, with an error instead of its value if it has no TTL, but an unread field may hold one.
 
@@ -35,6 +35,9 @@ def with_checked_ttl(
     if record.ttl_seconds is not None or (ttl_field := reading.ttl_field) is None:
         return record
     suspect = next((name for name, value in extras.items() if _may_be_ttl(name, value, ttl_field)), None)
+    if suspect is None and is_table and ttl_field != "ttl_seconds" and ttl_field not in map(plain_name, names):
+        # The whole file lacks the column that --ttl-field names, so any other column of numbers may be meant.
+        suspect = next((name for name, value in extras.items() if _NUMBER.fullmatch(str(value).strip())), None)
     if suspect is None:
         return record
     written = {plain_name(name): name.strip() for name in names}

@@ -108,8 +108,19 @@ def test_a_misspelled_ttl_field_is_refused(router, shardraft, kind, name):
     assert stored(router) == {"a": 1}
 
 
+def test_only_a_table_shows_that_no_record_has_the_ttl_field(router, shardraft):
+    records = [{"key": "a", "value": "v", "seconds": 3600}]
+    file = as_file("a.csv", records)
+    error = shardraft("import", file, "--ttl-field", "secs", code=2).err
+    assert stored(router) == {}
+    shardraft("import", file, *advised("--ttl-field", error))
+    assert stored(router) == {"a": 1}
+    shardraft("import", as_file("a.jsonl", [{"key": "b", "value": "v", "id": 7}]), "--ttl-field", "secs")
+    assert stored(router) == {"a": 1, "b": None}
+
+
 @any_kind
-@pytest.mark.parametrize("fields", [{}, {"comment": "new", "id": 7, "time": 1700000000, "lifetimes": "many"}])
+@pytest.mark.parametrize("fields", [{}, {"comment": "new", "lifetimes": "many"}])
 def test_a_script_may_pass_ttl_field_for_a_file_without_ttls(router, shardraft, kind, fields):
     shardraft("import", as_file(kind, [{"key": "a", "value": "v", **fields}]), "--ttl-field", "lifetime")
     assert stored(router) == {"a": None}
