@@ -166,8 +166,9 @@ def import_command(
 
     TTLs: A record without a TTL or -1 fails if another field may hold a TTL: one that is named like
     ttl or ttl_ms, or a number in one such as expires_in or expiration, or in one that --ttl-field
-    misspells. Name that field with --ttl-field, or pass --ttl-field none. A date, as in expires_at, is
-    skipped like any unknown field.
+    misspells. If a table lacks the column of --ttl-field, any unknown number may be one. Name that
+    field with --ttl-field, or pass --ttl-field none. A date, as in expires_at, is skipped like any
+    unknown field.
 
     Prefixes: Nothing is stored if all keys already begin with --prefix, or with the word in which it
     ends, unless --confirm-prefix repeats it. The first 10,000 records or 32 MiB decide. The keys of
