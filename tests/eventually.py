@@ -10,9 +10,11 @@ import anyio
 
 Found = TypeVar("Found")
 POLL_SECONDS = 0.02
+WAIT_SECONDS_MAX = 90.0
+"""Only a failing test waits this long, so the bound leaves room for a busy machine."""
 
 
-def eventually(check: Callable[[], Found], *, within_seconds: float = 30.0) -> Found:
+def eventually(check: Callable[[], Found], *, within_seconds: float = WAIT_SECONDS_MAX) -> Found:
     """Call ``check`` until its result is truthy, and return that result. Fails with the last result on a timeout."""
     deadline = time.monotonic() + within_seconds
     while not (found := check()):
@@ -21,7 +23,7 @@ def eventually(check: Callable[[], Found], *, within_seconds: float = 30.0) -> F
     return found
 
 
-async def eventually_async(check: Callable[[], Awaitable[Found]], *, within_seconds: float = 30.0) -> Found:
+async def eventually_async(check: Callable[[], Awaitable[Found]], *, within_seconds: float = WAIT_SECONDS_MAX) -> Found:
     """Like ``eventually``, for an async function. Works on both asyncio and trio."""
     deadline = time.monotonic() + within_seconds
     while not (found := await check()):

@@ -16,7 +16,8 @@ from tests.ports import reserve_port
 from tests.process.server_process import ServerProcess
 from tests.process.wire_client import ask
 
-READY_SECONDS_MAX = 30.0
+READY_SECONDS_MAX = 120.0
+"""Processes of an earlier version first compile their bytecode, which takes over 30 s beside other tests."""
 BEHIND_UNDER_LOAD_MAX = 100
 """The number of entries by which a replica may lag under load and still be considered caught up."""
 

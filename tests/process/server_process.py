@@ -18,7 +18,7 @@ from shardraft.types import Endpoint, HostId
 
 Event: TypeAlias = dict[str, Any]
 """One line of the process's log: time, level, event and its fields."""
-WAIT_SECONDS_MAX = 20.0
+WAIT_SECONDS_MAX = 90.0
 
 # The shared fork server would keep the environment of whichever test uses it first.
 _FORK_SERVER = ForkServer()

@@ -7,6 +7,7 @@ import pytest
 
 from shardraft.levels import LEVEL_MIN
 from tests.eventually import eventually
+from tests.process.cluster import READY_SECONDS_MAX
 from tests.process.server_process import environment_of, python_of
 from tests.upgrade.released import COMMITS, RELEASES, unpack
 
@@ -48,7 +49,7 @@ def await_earlier_cluster(cluster, version):
         has_level = has_shards and status.level.in_use == RELEASES[version][1]
         return has_level and all(shard.applied_index for shard in status.shards)
 
-    eventually(lambda: all(is_serving(cluster.status(host)) for host in cluster.processes), within_seconds=60)
+    eventually(lambda: all(map(is_serving, map(cluster.status, cluster.processes))), within_seconds=READY_SECONDS_MAX)
 
 
 def tree_of(version: str, tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 ROUNDS = int(os.environ.get("UPGRADE_ROUNDS", "1"))
 """How many times the cluster is upgraded from the last release and rolled back. ``make upgrade`` raises it."""
 WRITES_BETWEEN = 30
-SECONDS_MAX = 60.0
+SECONDS_MAX = 120.0
 LEARNER = 101
 SHORT_LOGS = f"""
 [limits]
