@@ -23,8 +23,8 @@ LATER_LISTING: Final = "later-listing"
 Under writes, a token has an entry per page until the watch has passed their revisions. This id replaces one that
 exceeds three quarters of the limit on headers.
 """
-HELD_BYTES_PER_EVENT_BYTE: Final = 2
-"""An unfinished whole listing also has the pages that it has read ahead, and keeps them for a slow caller."""
+HELD_BYTES_PER_EVENT_BYTE: Final = 3
+"""Besides its events, an unfinished whole listing keeps its unmerged rows and the pages that it has read ahead."""
 
 
 async def send_listing(request: HttpRequest, key: bytes | None, prefix: bytes, *, is_first: bool) -> str | None:
