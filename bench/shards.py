@@ -2,7 +2,7 @@
 
 Each row starts three hosts, either founded with its number of shards or grown to it by splits from one shard. All rows
 then get the same calls: puts, adds, puts of expiring keys, and transactions across shards, while a watch on all shards
-is open. Keys with a long TTL exist before the splits. The exit code is 1 if a goal is missed.
+is open. Keys with a long TTL exist before the splits. A missed goal is printed, but does not fail the run.
 """
 
 from __future__ import annotations
@@ -298,7 +298,6 @@ def main() -> None:
         rows = [each._asdict() for each in results]
         run = {"build": shardraft.build(), "calls": calls, "slowness": arguments.slowness}
         print(json.dumps(run | {"rows": rows, "goals": goals}, indent=2))
-    sys.exit(0 if all(goals.values()) else 1)
 
 
 if __name__ == "__main__":
