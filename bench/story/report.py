@@ -12,6 +12,7 @@ import attrs
 
 from bench.harness.launching import Processes, StartError
 from bench.harness.process import anonymous_bytes, cpu_seconds
+from bench.harness.saved import Cell, Figure, save_table
 from bench.story.bystander import Bystander
 from bench.story.data import StoryError
 from shardraft_router import ShardraftError
@@ -84,3 +85,20 @@ def missed_targets(stories: dict[int, list[Step]]) -> list[str]:
         for step in steps
         if step.worst_call_seconds >= TARGET_CALL_SECONDS_BY_STEP.get(step.name, TARGET_CALL_SECONDS)
     ]
+
+
+def save_stories(stories: dict[int, list[Step]]) -> None:
+    """Save the steps of the stories, by their megabytes, as the table that the manual publishes."""
+    header = ["step", "MB of data", "seconds", "the bystander's worst call, seconds", "MiB of anonymous memory"]
+    rows: list[list[Cell]] = [
+        [
+            step.name,
+            f"{megabytes:,}",
+            Figure.of([step.seconds], ",.0f"),
+            Figure.of([step.worst_call_seconds], ".1f"),
+            Figure.of([max(step.peak_mib.values())], ",.0f"),
+        ]
+        for megabytes, steps in stories.items()
+        for step in steps
+    ]
+    save_table("largest-sizes", header, rows)

@@ -21,7 +21,7 @@ from bench.story.bystander import LEASED_KEY, Bystander
 from bench.story.data import BATCH_BYTES, Data, StoryError
 from bench.story.link import Link
 from bench.story.memory import HOST_MEMORY_BYTES, limit_memory
-from bench.story.report import HEADER, KILL_STEP, SPLIT_STEP, Step, measure, missed_targets
+from bench.story.report import HEADER, KILL_STEP, SPLIT_STEP, Step, measure, missed_targets, save_stories
 from shardraft_router import ShardraftError, Stale
 from shardraft_router.blocking import Router, open_router
 
@@ -245,3 +245,4 @@ def run_stories(sizes: Sequence[int], parent: Path | None) -> None:
         print(f"missed target: {target}")
     if any(step.failures() for steps in stories.values() for step in steps):
         raise SystemExit("the story has failed")
+    save_stories(stories)
