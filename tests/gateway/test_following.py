@@ -270,6 +270,25 @@ def test_stalled_followers_stay_within_the_limits_and_delay_no_small_listing(
 
 
 @pytest.mark.slow
+def test_the_page_that_a_whole_listing_reads_ahead_counts_against_the_limit(
+    cluster: BlockingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    items = fill(cluster, {f"ahead/{number:04}": "x" * 1000 for number in range(5000)})
+    gateway, read, held, sent = Gateway(cluster.endpoints, takes_plain=True), WholeListing.read, [], []
+
+    async def read_and_record(listing: WholeListing) -> Any:
+        held.append(gateway.usage.held_bytes)
+        listed = await read(listing)
+        sent.append(sum(len(value) for _, value, _ in listed))
+        return listed
+
+    monkeypatch.setattr(WholeListing, "read", read_and_record)
+    with served(gateway) as call:
+        assert listing_of(call, following("ahead/"))[0] == items
+    assert max(held) >= 2 * max(sent[:-1]) > 0
+
+
+@pytest.mark.slow
 def test_a_page_above_the_memory_limit_is_still_sent(cluster: BlockingCluster) -> None:
     items = fill(cluster, {f"above/{number}": "x" * 30_000 for number in range(10)})
     with served(Gateway(cluster.endpoints, limits=GatewayLimits(held_bytes_max=40_000), takes_plain=True)) as call:
