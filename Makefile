@@ -263,9 +263,9 @@ test-soak: $(VENV)/developing $(COMPILE)
 	MINUTES=$(MINUTES) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/stages/leaks
 
 ## hosts on small and failing disks; needs root, and skips what cannot be mounted
-test-mounts: $(VENV)/developing
+test-mounts: $(VENV)/developing $(COMPILE)
 	command -v mkfs.ext4 || $(call APT_INSTALL,e2fsprogs)
-	$(BIN)/python -m pytest tests/stages/mounts
+	$(AS_COMPILED) $(BIN)/python -m pytest $(if $(COMPILE),-o pythonpath=) tests/stages/mounts
 
 ## schemathesis, an OpenAPI validator and the Node.js example against the HTTP gateway
 test-openapi: $(VENV)/developing
