@@ -36,7 +36,9 @@ class Gateways:
         return self._stack.enter_context(running(*self._commands[index], f"--http=127.0.0.1:{self.ports[index]}"))
 
     def _await_ready(self, index):
-        eventually(lambda: status_of(Caller(self.ports[index]), "/readyz") == 200, within_seconds=120)
+        # Two processes take connections in turn. One that is stopped while it still starts serves none of them.
+        call = Caller(self.ports[index])
+        eventually(lambda: status_of(call, "/readyz") == status_of(call, "/readyz") == 200, within_seconds=120)
 
     def restart(self, index):
         self._processes[index].terminate()
