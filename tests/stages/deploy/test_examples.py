@@ -438,7 +438,7 @@ def test_machines_are_founded_enlarged_repaired_restarted_and_restored(site, mon
 def test_the_image_runs_with_the_environment_file(site):
     hosts = [
         site.start(host, ENTRYPOINT + CMD, IMAGE_VARIABLES | environment_file(host) | {"SHARDRAFT_HOST_ID": str(host)})
-        for host in (1, 2)
+        for host in (1, 2, 3)
     ]
     with site.router() as router:
         router.put_many(DATA)
