@@ -30,7 +30,7 @@ SOURCES = (
     "expiry",
     "split",
 )
-"""The methods of ``Contest`` that make one change. A reader changes nothing, but its holds delay the others."""
+"""The methods of ``Contest`` that make one change."""
 ATTEMPTS_MAX = 7
 STREAMS = 3
 _TIMEOUT_US = 60_000_000
@@ -133,6 +133,15 @@ class Contest:
 
     def scanning_reader(self, client):
         yield from self._transact(client, lambda run: scan_into([], run, prefix_range(self.prefix)))
+
+    def holding_reader(self, client):
+        """It writes outside the range, because a transaction that only reads usually takes no holds."""
+
+        def copy(run):
+            yield from scan_into([], run, prefix_range(self.prefix))
+            run.workspace.put(next(self.outside_keys), b"", 0)
+
+        yield from self._transact(client, copy)
 
     def expiry(self, client):
         """Wait for the key that ``check`` has written to expire."""
@@ -270,12 +279,12 @@ SCENARIOS = {
     "slow_commit_beside_batches": _beside("scanning_writer", "batch", shards=20, round_trip_ms=50, stagger_ms=130),
     "transaction_beside_conditional_batches": _beside("transaction", "batch"),
     "transaction_with_a_moved_leader": _with_a_moved_leader,
-    "put_beside_slow_readers": _beside("put", "scanning_reader", **_SLOW),
-    "batch_beside_slow_readers": _beside("wide_batch", "scanning_reader", **_SLOW),
+    "put_beside_slow_readers": _beside("put", "holding_reader", **_SLOW),
+    "batch_beside_slow_readers": _beside("wide_batch", "holding_reader", **_SLOW),
     "get_beside_slow_batches": _beside("get", "wide_batch", **_SLOW),
     "split_beside_reservations": _split_beside_reservations,
     "expiry_beside_reservations": _beside("expiry", "reservation", shards=1),
-    "expiry_beside_reservations_and_slow_readers": _beside("expiry", "scanning_reader", "reservation", **_SLOW),
+    "expiry_beside_reservations_and_slow_readers": _beside("expiry", "holding_reader", "reservation", **_SLOW),
     "wide_batch_beside_reservations": _beside("wide_batch", "reservation", round_trip_ms=50),
 }
 """The contests that depend on one rule each. ``tests/planted`` removes those rules."""
